@@ -73,6 +73,7 @@ nav:
       - docs/concepts/protocol.md
       - docs/concepts/rivals.md
       - docs/concepts/performance.md
+      - docs/concepts/capacity.md
   - Reference:
       - docs/reference/install.md
       - docs/reference/api.md

@@ -1,1 +1,8 @@
-"""Agents: teams, models, the graph of a turn, conversations, and batches."""
+"""Agents: wrapped graphs, teams, models, conversations and batches.
+
+The public names here are optional tools and middleware for a graph, the parts of a team, and the results of turns.
+"""
+
+from countermand._imports import exports
+
+__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -9,7 +9,7 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, StepContext, ToolRefused
-from countermand.saga.model.idempotency_keys import without_execution
+from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees

@@ -17,6 +17,7 @@ from cyclopts import App, Parameter
 from rich.console import Console
 from rich.table import Table
 
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import (
     CloseEntry,
     DecisionEntry,
@@ -26,10 +27,8 @@ from countermand.saga.audit.entries import (
     VerdictEntry,
     digest,
 )
-from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog
-from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
 from countermand.saga.audit.verify import verify
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Effect, Frozen, Outcome

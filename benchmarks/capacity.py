@@ -26,8 +26,7 @@ from countermand import Limit, Money, compensable
 from countermand.saga.audit.entries import SagaEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga
-from countermand.saga.locks.table import Release, Request
-from countermand.saga.locks.workflow import LocksWorkflow, shard_of
+from countermand.saga.locks.service import LocksWorkflow, Release, Request, shard_of
 from countermand.saga.model.retries import APPEND
 from countermand.saga.policy.daily_limits import LimitsInput, Reservation, reserve
 from countermand.saga.records.statements import write
@@ -55,9 +54,16 @@ def load_of(history: WorkflowHistory) -> dict[str, int]:
 async def per_second(request: Callable[[int], Awaitable[object]], times: int) -> float:
     left = iter(range(times))
 
+    async def until_answered(number: int) -> None:
+        try:
+            await request(number)
+        except RPCError:
+            # A workflow was busy, or was starting a new history. A saga's activity asks again, too.
+            await until_answered(number)
+
     async def client() -> None:
         for number in left:
-            await request(number)
+            await until_answered(number)
 
     return round(1000 * times / await timed(lambda: asyncio.gather(*(client() for _ in range(CLIENTS)))), 1)
 
@@ -77,9 +83,9 @@ async def appends(client: Client, history: WorkflowHistory, log: AuditLog, times
 
 async def reservations(client: Client, queue: str, times: int) -> float:
     day, price = LimitsInput(tenant="one", day=datetime.now(UTC).date()), Money(amount=1, currency="usd")
-    limit = Limit(money=Money(amount=10**9, currency="usd"))
+    limit, series = Limit(money=Money(amount=10**9, currency="usd")), uuid.uuid4().hex
     return await per_second(
-        lambda _: reserve(client, day, Reservation(key=uuid.uuid4().hex, price=price, limit=limit), task_queue=queue),
+        lambda no: reserve(client, day, Reservation(key=f"{series}{no}", price=price, limit=limit), task_queue=queue),
         times,
     )
 
@@ -92,12 +98,8 @@ async def locks(client: Client, shard: str, times: int) -> float:
         name, now = str(number), datetime.now(UTC)
         until = now + timedelta(minutes=1)
         request = Request(id=name, owner=name, workflow_id=name, steps={name: (name,)}, at=now, until=until)
-        try:
-            await handle.execute_update(LocksWorkflow.request, request)
-        except RPCError:
-            # The workflow was starting a new history. A saga asks again, too.
-            return await lock(number)
-        return await handle.signal(LocksWorkflow.release, Release(keys=(name,), at=now))
+        await handle.execute_update(LocksWorkflow.request, request)
+        await handle.signal(LocksWorkflow.release, Release(keys=(name,), at=now))
 
     return await per_second(lock, times)
 

@@ -17,18 +17,9 @@ from time import perf_counter
 
 from sqlalchemy import create_engine
 
-from countermand import (
-    AuditLog,
-    CountermandPlugin,
-    Execution,
-    Frozen,
-    PlannedStep,
-    SagaState,
-    StepContext,
-    Toolset,
-    compensable,
-)
+from countermand import CountermandPlugin, Execution, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
 from countermand.runtime.worker import build_worker
+from countermand.saga import AuditLog
 from countermand.saga.audit.keys import create_development_key
 from countermand.testing import SagaEnv
 from countermand.testing.servers import temporal_local

@@ -30,16 +30,15 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cache.values import Context, Facts, PutFact
+from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.process import run_servers
-from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.runtime.embedded.servers import run_servers
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Permission, Role, User
+from countermand.servers.access.users import Permission, Quotas, Role, User
 from countermand.servers.sessions import TOOL_RULES
 from countermand.settings import Settings
 from countermand.testing.servers import temporal_local

@@ -15,7 +15,8 @@ from statistics import median
 from own_graph import CONCURRENCY, PEER, application, on_temporal, per_second, timed
 from own_graph_app import BOOKINGS, book, build, cancel, think, tools_node
 
-from countermand import Countermand, Ending, Team, compensable
+from countermand import Countermand, Team, compensable
+from countermand.agents import Ending
 
 
 async def lines_per_second(sagas: Countermand, team: Team, lines: int) -> float:

@@ -25,7 +25,8 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from redis import Redis
 from typing_extensions import override
 
-from countermand import Countermand, LedgerSummaryMiddleware, Settings, compensable
+from countermand import Countermand, Settings, compensable
+from countermand.agents import LedgerSummaryMiddleware
 from countermand.runtime.embedded import use_servers
 from countermand.testing import OfflineModel
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, TypedDict
 
-from langgraph.graph import END, START, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import END, START, StateGraph
 from own_graph import application, timed
 from own_graph_app import book, cancel
 
@@ -44,7 +44,7 @@ async def measure(folder: Path, *, rounds: int) -> dict[str, object]:
         graph: Any = sagas.wrap(builder.compile())
 
         async def ending_at(steps: int) -> AsyncIterator[object]:
-            """A run that has come to its last steps."""
+            """A run that has reached its last steps."""
             run: AsyncIterator[object] = graph.astream({"left": steps}, {"recursion_limit": 2 * steps})
             for _ in range(steps - SAMPLES):
                 await anext(run)

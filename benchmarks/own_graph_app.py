@@ -10,8 +10,8 @@ from functools import partial
 from typing import Annotated, Any, TypedDict
 
 from langchain_core.tools import BaseTool, tool
-from langgraph.graph import END, START, StateGraph  # pyright: ignore[reportMissingTypeStubs]
-from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import END, START, StateGraph
+from langgraph.pregel import Pregel
 from temporalio import activity, workflow
 from temporalio.langgraph import graph
 

@@ -9,18 +9,17 @@ from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
 from temporalio.langgraph import graph
 
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.toolset import served_tools
 
 with workflow.unsafe.imports_passed_through():
     from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
     from langchain_core.messages import ToolCall as ModelCall
-    from langgraph.graph import START, StateGraph  # pyright: ignore[reportMissingTypeStubs] - typed, without py.typed
+    from langgraph.graph import START, StateGraph
     from pydantic import BaseModel
 
     from countermand.agents.context.messages import Message
     from countermand.agents.models.resolve import resolve_model
-    from countermand.agents.team.builtin_tools import tool_schemas
-    from countermand.agents.team.definition import CONFIRMED
+    from countermand.agents.team.definition import CONFIRMED, tool_schemas
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext

@@ -34,13 +34,12 @@ from temporalio.plugin import SimplePlugin
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
-from countermand import AuditLog, PlannedSaga
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.runtime.embedded.process import run_servers
-from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.servers import Ports, run_servers
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga import AuditLog, PlannedSaga
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings

@@ -31,24 +31,22 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 from typing_extensions import override
 
-from countermand import SagaOptions, SagaState
+from countermand import SagaState
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import split_into_pages
-from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.process import Server, run_servers
-from countermand.runtime.embedded.servers import READY_PREFIX, Ports
+from countermand.runtime.embedded.servers import READY_PREFIX, Ports, Server, run_servers
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.queues import Queues
 from countermand.runtime.worker import run_workers
+from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.model.scope import bound
-from countermand.settings import Settings
+from countermand.saga.model.toolset import bound
+from countermand.settings import Queues, Settings
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
 from order_desk.teams import ORDER_TEAM

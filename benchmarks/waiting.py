@@ -22,23 +22,13 @@ from time import perf_counter
 
 from temporalio.client import Client
 
-from countermand import (
-    CountermandPlugin,
-    Frozen,
-    Pack,
-    Pending,
-    Plan,
-    PlannedSaga,
-    PlannedStep,
-    SagaState,
-    StepContext,
-    compensable,
-)
+from countermand import CountermandPlugin, Frozen, Pending, Plan, PlannedStep, SagaState, StepContext, compensable
+from countermand.agents import Pack
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.process import Server, run_servers
-from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.servers import Ports, Server, run_servers
+from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import bounded_gather
 from countermand.settings import Settings

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportTypedDictNotRequiredAccess=false
+# LangGraph's checkpoints and configs have keys that are declared optional, but always set.
+# pyright: reportTypedDictNotRequiredAccess=false
 """A LangGraph checkpointer on Countermand's SQL database, for the threads of served graphs.
 
 LangGraph's savers for these databases would each add dependencies, and they leave metadata unencrypted.
@@ -31,7 +32,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
 
-from countermand.cache.encoding import Cipher, Encoding, Undecodable
+from countermand.cache.values import Cipher, Encoding, Undecodable
 from countermand.saga.audit.database import open_database, truncate_journal, writing
 
 _MAX_BYTES = 2**29
@@ -44,7 +45,7 @@ _Key = Text().with_variant(Text(collation="C"), "postgresql")
 
 
 class _Tables(DeclarativeBase):
-    """Only ids and times are stored as plain text."""
+    """The tables of the checkpoints. Only ids and times are stored as plain text."""
 
 
 class _CheckpointRow(_Tables):

@@ -9,8 +9,7 @@ from typing import Self, cast
 from pydantic import ValidationError
 
 from countermand.cache.connection import Connection, RedisUnavailable
-from countermand.cache.encoding import Encoding, Undecodable
-from countermand.cache.values import NAME, FeedEvent, FeedLost, Name
+from countermand.cache.values import NAME, Encoding, FeedEvent, FeedLost, Name, Undecodable
 from countermand.saga.model.types import Frozen, JsonObject
 
 BEGINNING = "0"

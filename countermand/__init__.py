@@ -1,9 +1,9 @@
-"""Teams of LLM agents whose tool calls are steps of Temporal sagas.
+"""Runs the tool calls of an LLM agent as the steps of a Temporal saga: they commit together, or are undone.
 
-The names exported here are the public API; every other module is internal and may change. Names are loaded on first
-use, because agents import LangGraph and LangChain, and a tool needs neither.
+Most applications need only the names exported here; the API reference lists the other public packages. Names are
+loaded on first use, because agents import LangGraph and LangChain, and a tool needs neither.
 """
 
-from countermand._lazy import exports
+from countermand._imports import exports
 
 __getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -3,7 +3,7 @@
 import os
 import re
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, ModelWrapValidatorHandler, SecretStr, ValidationError, model_validator
@@ -19,6 +19,9 @@ WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
 PREFIX = "COUNTERMAND_"
 
 _LAST_PORT = 65535
+
+Queues = Literal["all", "chats", "swarms"]
+"""The queues of chats, of swarms, or both. Each kind has a separate queue for its model calls."""
 
 
 class SettingsInvalid(CountermandError):
@@ -56,7 +59,7 @@ def _host_and_port(address: str) -> str:
 def _redis_url(url: str) -> str:
     """Check a URL of the context cache."""
     # Imported only if a URL is set: other commands start faster without the Redis client.
-    from countermand.cache.redis_urls import make_client  # noqa: PLC0415
+    from countermand.cache.connection import make_client  # noqa: PLC0415
 
     try:
         make_client(url, socket_timeout=1)
@@ -96,7 +99,7 @@ def server_url(url: str) -> str:
 
 
 def without_password(url: str) -> str:
-    """A URL as it may be shown."""
+    """Return a URL with its credentials hidden."""
     return re.sub(r"(?<=password=)[^&]*", "…", re.sub(r"//[^/]*@", "//…@", url))
 
 

@@ -11,14 +11,10 @@ from temporalio import workflow
 from temporalio.worker import Worker
 
 from countermand import (
-    Compensation,
     CountermandPlugin,
     Frozen,
     Guarantees,
-    JsonObject,
-    ProbeAnswer,
     Probed,
-    SagaOptions,
     SagaRolledBack,
     StepContext,
     Toolset,
@@ -26,7 +22,9 @@ from countermand import (
     compensable,
     transaction,
 )
+from countermand.saga import Compensation, SagaOptions
 from countermand.testing import temporal_skipping
+from countermand.tools import JsonObject, ProbeAnswer
 from order_desk import client
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest

@@ -14,14 +14,13 @@ from temporalio.exceptions import ApplicationError
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.closed import ClosedSaga, closed_sagas_of
-from countermand.saga.history.ledgers import all_steps, read_execution
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.runs import all_steps, read_execution
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.idempotency_keys import StepKey
-from countermand.saga.model.once import FIND_ACTION, Action, Earlier
+from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepKey
+from countermand.saga.model.locks import FIND_ACTION, Action, Earlier
 from countermand.saga.model.reports import Compensation, SagaReport, SagaState, StepReport
 from countermand.saga.model.types import Outcome
-from countermand.saga.model.workflow_ids import RESIDUALS, SWARM_QUEUE
 from countermand.saga.records.store import Records
 from countermand.saga.recovery.sagas import read_report, read_residuals, workflows_of
 

@@ -23,8 +23,8 @@ from countermand.saga.model.plan import (
     validate_plan,
 )
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.policy.calls import Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.recovery.sagas import read_saga, read_state

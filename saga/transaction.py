@@ -13,8 +13,8 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
-from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import ArgsT, Declared, ResultT
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import Admitted, Caller, Consent

@@ -48,8 +48,10 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault(MODEL_FOLDER, "/")
     settings.load_profile("full" if config.getoption("--full") else "ci")
     if config.getoption("--hypothesis-seed") is None:
-        # Chosen here and not by hypothesis, so that all xdist workers share it and the header can show it.
-        config.option.hypothesis_seed = os.environ.setdefault("TEST_SEED", str(random.SystemRandom().getrandbits(32)))
+        # The gate must judge a commit, and not its luck; new seeds belong to the long runs. The seed is chosen here
+        # and not by hypothesis, so that all xdist workers share it and the header can show it.
+        seed = random.SystemRandom().getrandbits(32) if config.getoption("--full") else 0
+        config.option.hypothesis_seed = os.environ.setdefault("TEST_SEED", str(seed))
 
 
 def pytest_sessionstart() -> None:

@@ -18,16 +18,26 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
-from countermand.saga.model.money import Money
+from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.pending import Failed, Pending, StillPending
+from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals, is_busy, is_from_mcp, is_refusal, is_settled, retry_after
-from countermand.tools.results import Results, failure_in, finished, held_result
+from countermand.tools.results import (
+    Refusals,
+    Results,
+    failure_in,
+    finished,
+    held_result,
+    is_busy,
+    is_from_mcp,
+    is_refusal,
+    is_settled,
+    retry_after,
+)
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
 _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}

@@ -14,8 +14,7 @@ from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.callbacks import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals
-from countermand.tools.results import Results, finished, result_type
+from countermand.tools.results import Refusals, Results, finished, result_type
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
@@ -49,7 +48,7 @@ class Decorator:
         return declaring.declare(target, self._declared)
 
     def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
-        """Only the ``Tool`` of a function over models, without loading LangChain. Raises ``ToolDeclarationError``."""
+        """Make a ``Tool`` of a function over models, without loading LangChain. Raises ``ToolDeclarationError``."""
         name, declared, hints = function.__name__, self._declared, hints_of(function)
         args = cast("type[ArgsT]", hints[list(inspect.signature(function).parameters)[1]])
         result = result_type(hints.get("return"))
@@ -137,7 +136,7 @@ def compensable(
             return airline.book(city)
     """
     if hasattr(undo, "tool_call_schema"):
-        from countermand.tools.langchain.invocation import as_function  # noqa: PLC0415 - as in ``Decorator``
+        from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``
 
         undo = as_function(cast("BaseTool", undo))
     return Decorator(

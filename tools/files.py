@@ -26,7 +26,7 @@ from countermand._private_files import make_private_folder
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Undone
 from countermand.tools.decorator import compensable
-from countermand.tools.langchain.invocation import error_in, text_of
+from countermand.tools.langchain.saga_tool import error_in, text_of
 from countermand.tools.options import Guarantees
 
 __all__ = ["undoable"]
@@ -75,7 +75,7 @@ def undoable(files: T) -> T:
 
 
 def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = False) -> BaseTool:
-    """With ``virtual``, the tool takes "/" for the root."""
+    """Declare a file tool with its undo, if it writes. With ``virtual``, the tool takes "/" for the root."""
     if tool.name not in _CHANGES:
         return tool
     if root_dir is None:
@@ -162,7 +162,7 @@ def _call(key: str, root: Path, paths: Mapping[str, Path], changes: Sequence[str
 
 
 def _check(root: Path, paths: Sequence[Path]) -> None:
-    """Without links, backslashes and "..", every tool takes a path for the same file as this module."""
+    """Refuse paths outside the root, or with links, backslashes or "..": a tool might resolve these differently."""
     for path in paths:
         if not path.is_relative_to(root) or path.resolve() != path or "\\" in str(path) or path.is_relative_to(_home()):
             raise ToolRefused("the path must be inside the root, without symbolic links, backslashes or '..'")
@@ -268,7 +268,10 @@ def _sync(*paths: Path) -> None:
 
 
 def _home() -> Path:
-    """In ``Settings.state_folder``. Not an argument: an undo without state serves every root, in every process."""
+    """Return the folder of the saved files, in ``Settings.state_folder``.
+
+    It is not an argument, so that one undo serves every root in every process.
+    """
     default = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "countermand")
     return Path(os.environ.get("COUNTERMAND_STATE_FOLDER") or default, "files").expanduser().resolve()
 
@@ -287,7 +290,10 @@ def _opened(key: str) -> Generator[tuple[Path, _Record]]:
 
 @cache
 def _remove_expired(home: Path, today: int) -> None:
-    """Once a day. A saga can be revoked for ``Settings.record_days`` after its end, which is later than its calls."""
+    """Delete the saved files of sagas that can no longer be revoked. Runs once a day.
+
+    A saga can be revoked for ``Settings.record_days`` after its end, which is later than its calls.
+    """
     oldest = (today - float(os.environ.get("COUNTERMAND_RECORD_DAYS") or 180) - _SPARE_DAYS) * _DAY
     for folder in home.iterdir():
         with suppress(OSError):

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Self, get_type_hints
 
-from countermand.saga.execution.late_attempts import in_thread
+from countermand.saga.execution.activity_calls import in_thread
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import StepContext
 

@@ -6,11 +6,10 @@ from datetime import timedelta
 from typing import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES
-from countermand.saga.model.tool import Approval, MoneyMove, OnFailure
+from countermand.saga.model.tool import Approval, ListedEffect, MoneyMove, OnFailure
 
 
 @dataclass(frozen=True)
@@ -126,10 +125,10 @@ class Trust:
         untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
         trusted_fields: The only fields of the result that can be the source of a sensitive value, such as a verified
             sender. A name counts only at its least depth. By default all, or none with ``untrusted_output``.
-        sensitive: The arguments that third parties must not choose: recipient, account, URL, credential. Once a session
-            has read their text, the call needs an approval only if such a value, or a link in another argument, comes
-            neither from the user nor from a trusted tool. By default every effect needs one then, and of a read's
-            arguments ``url`` is sensitive.
+        sensitive: The arguments that name a call's target, which third parties must not choose: recipient, account,
+            URL, credential, or the thing to delete. Once a session has read their text, every effect needs an approval,
+            unless it has such values and each comes from the user or a trusted tool, as does each link in another
+            argument. A read needs one only for an untrusted value; its ``url`` is sensitive by default.
         owns: By kind of id, a function that returns whether the id may be used, whether or not a tool returned it. It
             asks by name for the id (``order_id``), the ``principal``, or the ids of a kind that tools returned in the
             conversation (``user_ids``). If it raises, the call is refused.

@@ -8,7 +8,7 @@ from langgraph.errors import GraphInterrupt
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.langgraph_internals import ask
-from countermand.agents.calls.ledger import Entry, Ledger
+from countermand.agents.calls.memo import CallMemo, Entry
 from countermand.agents.calls.repeats import REPEAT
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject
@@ -22,21 +22,21 @@ class Action(BaseModel):
 
 
 class Edit(BaseModel):
-    """Run the call with other arguments."""
+    """A person's decision to run the call with other arguments."""
 
     type: Literal["edit"]
     edited_action: Action
 
 
 class Answer(BaseModel):
-    """Run the call, or don't; the model reads the ``message`` of a rejection."""
+    """A person's approval or rejection of a call. The model reads the ``message`` of a rejection."""
 
     type: Literal["approve", "reject"]
     message: str = ""
 
 
 class Response(BaseModel):
-    """The value to resume with."""
+    """The value with which an application resumes a run that has asked for an approval."""
 
     decisions: Annotated[list[Answer | Edit], Field(min_length=1, max_length=1)]
 
@@ -45,11 +45,11 @@ class Questions:
     """The approvals of one execution of a task.
 
     LangGraph gives out resume values in the order in which a task asks, and the calls of a ``ToolNode`` run in any
-    order. So the task asks one question at a time, and the ledger remembers whose it is.
+    order. So the task asks one question at a time, and the memo remembers whose it is.
     """
 
-    def __init__(self, ledger: Ledger, task_id: str) -> None:
-        self._ledger, self.task_id = ledger, task_id
+    def __init__(self, memo: CallMemo, task_id: str) -> None:
+        self._memo, self.task_id = memo, task_id
         self._answers: list[Answer | Edit] = []
         self._unanswered: Exception | None = None
         self._lock = threading.Lock()
@@ -69,7 +69,7 @@ class Questions:
             entry.questions, entry.answered = entry.questions | {place: approval}, False
 
     def _asked(self, entry: Entry) -> dict[int, ApprovalRequest]:
-        siblings = (other for other in self._ledger.entries if other.position == entry.position)
+        siblings = (other for other in self._memo.entries if other.position == entry.position)
         return {place: approval for other in siblings for place, approval in other.questions.items()}
 
     def _read(self, entry: Entry, count: int) -> None:
@@ -84,9 +84,12 @@ class Questions:
                 raise
 
 
-def drop_unanswered(ledger: Ledger) -> None:
-    """For a run that continues without an answer: its calls look for a decision from the inbox, or ask again."""
-    for entry in ledger.entries:
+def drop_unanswered(memo: CallMemo) -> None:
+    """Forget the unanswered questions of a run that is resumed without an answer.
+
+    Its calls then look for a decision from the inbox, or ask again.
+    """
+    for entry in memo.entries:
         if not entry.answered:
             entry.questions, entry.answered = dict(sorted(entry.questions.items())[:-1]), True
 

@@ -37,7 +37,7 @@ class CallerLeft(ToolUnavailable):
 
 @dataclass(frozen=True, eq=False)
 class Job(Generic[T]):
-    """Work for the caller. Without ``arun``, an async caller calls ``run`` in a thread.
+    """A function that a coroutine asks its caller to run. Without ``arun``, an async caller calls ``run`` in a thread.
 
     Cancelling ``outcome`` withdraws the job, unless it has begun.
     """
@@ -47,13 +47,13 @@ class Job(Generic[T]):
     outcome: Future[T] = field(default_factory=Future[T])
 
     def do(self) -> None:
-        """Do it in this thread."""
+        """Run the job in this thread, and set its outcome."""
         if self.outcome.set_running_or_notify_cancel():
             with self._reporting_errors():
                 self.outcome.set_result(self.run())
 
     async def ado(self) -> None:
-        """Do it on this event loop."""
+        """Run the job on this event loop, and set its outcome."""
         if self.arun is None:
             # The thread reports the outcome itself, also if this loop is gone by then.
             await asyncio.to_thread(self.do)
@@ -80,7 +80,7 @@ Work = Callable[["Caller"], Coroutine[object, object, T]]
 
 
 class Caller(ABC):
-    """The thread or task that waits, as the coroutine sees it. The coroutine continues if its caller has ``left``."""
+    """The thread or task that waits for a coroutine. The coroutine continues even if its caller has ``left``."""
 
     def __init__(self) -> None:
         self.left = False
@@ -90,7 +90,7 @@ class Caller(ABC):
     async def call(
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Let the caller call the one of two twin functions that suits it. Raises ``CallerLeft``."""
+        """Run ``sync`` in a sync caller, or ``asynchronous`` in an async one. Raises ``CallerLeft``."""
         job = Job(partial(sync, *args, **kwargs), asynchronous and partial(asynchronous, *args, **kwargs))
         self.offer(job)
         outcome = asyncio.wrap_future(job.outcome)
@@ -119,7 +119,7 @@ class Caller(ABC):
 
 
 class SyncCaller(Caller, Generic[T]):
-    """Starts a coroutine. Iterate over ``events()`` to wait for it; then ``outcome`` is done."""
+    """A thread that starts a coroutine and waits for it. After ``events()`` is exhausted, ``outcome`` is done."""
 
     def __init__(self, submit: Submit, work: Work[T]) -> None:
         super().__init__()
@@ -143,7 +143,7 @@ class SyncCaller(Caller, Generic[T]):
             self._leave()
 
     def wait(self, show: Callable[[JsonObject], None] = lambda _: None) -> T:
-        """The coroutine's result."""
+        """Wait for the coroutine, pass its events to ``show``, and return its result."""
         with closing(self.events()) as events:
             for event in events:
                 show(event)
@@ -151,7 +151,10 @@ class SyncCaller(Caller, Generic[T]):
 
 
 class AsyncCaller(Caller, Generic[T]):
-    """Like ``SyncCaller``. Unlike a thread, it can give up a job whose coroutine has ended, as after a timeout."""
+    """A task that starts a coroutine and waits for it.
+
+    Unlike a thread, it can give up a job whose coroutine has ended, as after a timeout.
+    """
 
     def __init__(self, submit: Submit, work: Work[T]) -> None:
         super().__init__()
@@ -179,7 +182,7 @@ class AsyncCaller(Caller, Generic[T]):
             self._leave()
 
     async def wait(self, show: Callable[[JsonObject], None] = lambda _: None) -> T:
-        """The coroutine's result."""
+        """Wait for the coroutine, pass its events to ``show``, and return its result."""
         async for event in self.events():
             show(event)
         return self.outcome.result()
@@ -196,7 +199,7 @@ class AsyncCaller(Caller, Generic[T]):
 
 
 def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
-    """The sync twin of an async method. It runs on a loop of its own, and so works inside a notebook's."""
+    """Make a sync function of an async one. It runs on a loop of its own, so it also works in a notebook."""
 
     @wraps(method)
     def twin(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,26 +1,217 @@
-"""``Engine``: what the transactions of one process share."""
+"""What the transactions of one process share: an event loop, a client, and the activities of their tools."""
 
 import asyncio
 import contextvars
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 from weakref import WeakSet
 
+from pydantic import BaseModel
+from temporalio import activity, workflow
 from temporalio.client import Client
+from temporalio.common import RawValue
+from temporalio.exceptions import ApplicationError
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
 
-from countermand.agents.calls.activities import ToolActivities
+from countermand.agents.calls.caller import Caller, Job
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.activity_calls import LateAttempts, LateResult
+from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, UNAVAILABLE, StepInput
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import SagaOptions
+from countermand.saga.model.types import SagaOptions, StepContext
+from countermand.tools.langchain import catalog
+from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
+from countermand.tools.langchain.saga_tool import Definition
+
+CALLER_LEFT = "not run, because its caller stopped waiting"
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import BaseCheckpointSaver
 
     from countermand.agents.models.prices import Prices
-    from countermand.cache.rate import SharedRate
+    from countermand.cache.connection import SharedRate
 
 T = TypeVar("T")
+
+
+class Handoff:
+    """Passes each attempt at one call from its activity back to the caller.
+
+    So the tool's code runs in its graph's own thread and context. Used only on the engine's loop.
+
+    Attributes:
+        tool: The tool for the activity to run.
+        detached: Whether the activity runs the tool's code itself.
+        script_tools: The tools that the call may use, if it is a script.
+        only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        context: CallContext,
+        caller: Caller,
+        attempt: Callable[[StepContext], Job[BaseModel]],
+    ) -> None:
+        self.context, self._caller, self._attempt = context, caller, attempt
+        self.detached = definition.on_worker or definition.tool.outbox
+        self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
+        self.script_tools = [each.tool for each in definition.script_tools]
+        self._attempts: list[Job[BaseModel]] = []
+        self._closed = False
+        self.only_evidence: LateResult | None = None
+
+    def close(self) -> None:
+        """Refuse every attempt that the caller has not begun."""
+        self._closed = True
+        for attempt in self._attempts:
+            attempt.outcome.cancel()
+
+    async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
+        if self._closed:
+            raise ToolRefused(CALLER_LEFT)
+        attempt = self._attempt(step)
+        self._attempts.append(attempt)
+        self._caller.offer(attempt)
+        outcome = asyncio.wrap_future(attempt.outcome)
+        while not outcome.done():
+            # Code that has begun can't be stopped from here, and a rollback needs its result.
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([outcome])
+            attempt.outcome.cancel()
+        if outcome.cancelled():
+            raise ToolRefused(CALLER_LEFT)
+        return outcome.result()
+
+
+class ToolActivities:
+    """The activities of an application's tools. They are dynamic, since tools are declared while the workers run.
+
+    Attributes:
+        handoffs: The calls that wait in this process, by the id of their request.
+        used: By saga and name, the very tools that this process has called and may have to undo.
+        contexts: By saga and request, the contexts of those calls.
+        loop: The event loop on which the application has last used a transaction.
+        listed: The application's ``undo_context``.
+    """
+
+    def __init__(self, given: Toolset) -> None:
+        self._given = given
+        self.handoffs: dict[str, Handoff] = {}
+        self.used: dict[str, dict[str, AnyTool]] = {}
+        self.contexts: dict[str, dict[str | None, CallContext]] = {}
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self.listed: Listed = ()
+        self._attempts = LateAttempts()
+
+    def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
+        """Keep what the undo of a call needs from this process."""
+        self.used.setdefault(saga_id, {}).update({tool.name: tool for tool in (handoff.tool, *handoff.script_tools)})
+        self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
+
+    def forget(self, saga_id: str) -> None:
+        """Drop what was kept for a saga."""
+        self.used.pop(saga_id, None)
+        self.contexts.pop(saga_id, None)
+
+    def find(self, name: str) -> AnyTool | None:
+        """The tool that a step of the running workflow names."""
+        if workflow.in_workflow():
+            return self.tools_of(workflow.info().workflow_id).get(name)
+        # Outside a workflow, only a tool's options and models are read.
+        own = self.used.get(activity.info().workflow_id or "", {}) if activity.in_activity() else {}
+        return ChainMap(own, catalog.tools(), *self.used.values()).get(name)
+
+    @activity.defn(dynamic=True)
+    async def own(self, given: Sequence[RawValue]) -> object:
+        """Run a call, or its undo or probe, from this process's own task queue."""
+        if not _is_call():
+            return await self.recorded(given)
+        step = _step_in(given)
+        handoff = self.handoffs.get(step.call.request or "")
+        if handoff is None:
+            first = activity.info().attempt == 1 and not step.repeated
+            raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+        self.enter_application()
+        return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
+
+    @activity.defn(dynamic=True)
+    async def recorded(self, given: Sequence[RawValue]) -> object:
+        """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
+        name = activity.info().activity_type
+        tools = self.tools_of(activity.info().workflow_id or "").values()
+        owners = [tool for tool in tools if name in {tool.name, tool.undo_name} or name.startswith(f"{tool.name}.")]
+        served = activities_of(owners, attempts=self._attempts)
+        if name not in served:
+            raise ApplicationError(
+                f"this process has no tool for {name}, or several: declare it at the top level of a module that the "
+                "application imports, or pass it to Countermand(...)",
+                type=UNAVAILABLE,
+                # Another process may have it.
+                next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
+            )
+        input_type = next(iter(get_type_hints(served[name]).values()))
+        self.enter_application()
+        return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
+
+    def enter_application(self) -> None:
+        """Give the tool's functions in this activity the application's event loop, and the contexts of its calls."""
+        application_loop.set(self.loop)
+        captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
+
+    def tools_of(self, workflow_id: str) -> dict[str, AnyTool]:
+        """The tools with which this process can undo the steps of a saga."""
+        return {**catalog.tools(), **self._given, **self.used.get(saga_id_of(workflow_id), {})}
+
+
+class KeepEvidence(Interceptor):
+    """Keeps the result of a call whose effect could not be found again, in case Temporal does not receive it.
+
+    It is the first interceptor, so it does not see the results that a test drops on purpose.
+    """
+
+    def __init__(self, activities: ToolActivities) -> None:
+        self._activities = activities
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _KeepingEvidence(next, self._activities.handoffs)
+
+
+class _KeepingEvidence(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, handoffs: dict[str, Handoff]) -> None:
+        super().__init__(inner)
+        self._handoffs = handoffs
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        output = await super().execute_activity(input)
+        if not _is_call() or output.result is None or output.failure:
+            return output
+        call = _step_in(input.args[0]).call
+        handoff = self._handoffs.get(call.request or "")
+        if handoff and (tool := handoff.tool).undo and not (tool.repeatable or tool.probe):
+            handoff.only_evidence = LateResult(tool=tool.name, call=call, result=output.result)
+        return output
+
+
+def _is_call() -> bool:
+    step = STEP_ID.match(activity.info().activity_id)
+    return step is not None and not step["undo"]
+
+
+def _step_in(given: Sequence[RawValue]) -> StepInput:
+    return activity.payload_converter().from_payload(given[0].payload, StepInput)
 
 
 class Engine(ABC):
@@ -51,13 +242,13 @@ class Engine(ABC):
 
     @property
     def running(self) -> bool:
-        """Whether it takes work."""
+        """Whether the engine's loop is running, so that it accepts coroutines."""
         return self._loop.is_running()
 
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
-        """Run a coroutine on its loop, without the caller's context variables."""
+        """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
 
     @abstractmethod
     async def client(self) -> Client:
-        """The client, once it is connected."""
+        """Wait until the engine is connected to Temporal, and return its client."""

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
 import re
@@ -24,7 +25,7 @@ from langsmith import tracing_context
 from pydantic import BaseModel, ValidationError
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from temporalio.exceptions import TemporalError
 
 from countermand.agents.calls.engine import Engine
 from countermand.agents.context.messages import Notice, as_notice
-from countermand.saga.history.ledgers import all_steps
+from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Compensation, SagaReport, SagaState, was_revoked
@@ -52,7 +52,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
 
 
 def last_turn(messages: Sequence[object]) -> int:
-    """The place of the user's last message; 0 if there is none."""
+    """Return the index of the user's last message, or 0 if there is none."""
     return max((place for place, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
 
 
@@ -68,7 +68,7 @@ def unanswered_calls(messages: Sequence[object]) -> dict[str, str]:
 
 
 def closing_messages(messages: Sequence[object], report: SagaReport, notice: str) -> list[BaseMessage]:
-    """The messages that add a notice to a conversation; none if the conversation has it."""
+    """Return the messages that add a rollback's notice to a conversation; none if it has that notice already."""
     last = as_notice(AIMessage(notice, id=f"{report.id}-{report.state}"), Notice.ROLLBACK)
     if any(isinstance(message, BaseMessage) and message.id == last.id for message in messages):
         return []

@@ -11,14 +11,22 @@ from dataclasses import replace
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
 
-from countermand.saga.driven.described import DescribedTool
-from countermand.saga.model.once import ALREADY_DONE
-from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
+from countermand.saga.driven.messages import DescribedTool
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
+from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
+from countermand.saga.policy.ownership import (
+    Passage,
+    id_fields,
+    needed_by_owns,
+    owned_ids,
+    passages_of,
+    said_by_user,
+    sources_of,
+    used_ids,
+)
 from countermand.saga.policy.session import SessionState
-from countermand.saga.policy.taint import Passage, passages_of, said_by_user, sources_of
 from countermand.tools.langchain import catalog
 
 _UNDECLARED = DescribedTool(
@@ -30,7 +38,10 @@ _FIELD = re.compile(r"""\b(\w++)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w
 
 
 class Reads:
-    """The results of declared tools, and the messages of the thread, which include those of earlier runs."""
+    """What the policy has to know of a run's reads: the ids that they returned, and their trusted and untrusted text.
+
+    The sources are the results of declared tools, and the thread's messages, which include those of earlier runs.
+    """
 
     def __init__(self) -> None:
         self.read_untrusted = False
@@ -68,7 +79,7 @@ class Reads:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
 
     def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
-        """The tool, declaring the arguments of a model's call that hold a guessed id, which the policy then refuses.
+        """Return a copy of the tool that makes the policy refuse the ids which a model has guessed in this call.
 
         An id is guessed if tools have returned ids of its kind, but no result contains this one.
         """
@@ -102,12 +113,12 @@ class Reads:
                 self._scanned |= {message.id} - {None}
 
     def state(self) -> SessionState:
-        """What was read, without the passages."""
+        """Return the taint and the owned ids of all reads, without their text."""
         with self._lock:
             return SessionState().merged(SessionState(tainted=self._tainted, owned=tuple(self._owned)))
 
     def state_for(self, tool: AnyTool, args: JsonObject) -> SessionState:
-        """Only what the verdict on this call depends on."""
+        """Return only the part of the reads that the policy's verdict on this call depends on."""
         with self._lock:
             self._split_for([tool])
             owned = [*needed_by_owns(tool, self._owned), *(id_ for id_ in used_ids(tool, args) if id_ in self._owned)]
@@ -115,7 +126,7 @@ class Reads:
             return SessionState().merged(SessionState(tainted=self._tainted, owned=(*owned,), passages=(*sources,)))
 
     def state_for_script(self, tools: Sequence[AnyTool]) -> SessionState:
-        """What the verdict on any call of these tools can depend on."""
+        """Return the part of the reads that the verdict on any call of these tools can depend on."""
         with self._lock:
             return self.state().merged(SessionState(passages=(*self._passages,) if self._split_for(tools) else ()))
 

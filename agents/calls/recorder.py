@@ -18,25 +18,22 @@ from langchain_core.outputs import LLMResult
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.errors import GraphBubbleUp
-from langgraph.graph import START  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import START
 from langgraph.types import Command
 from pydantic import BaseModel, Field, JsonValue
 from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
-from countermand.agents.calls.ledger import Position
+from countermand.agents.calls.memo import Position
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.ijson import map_texts, well_formed
 from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.types import Effect, Frozen, JsonObject, StepContext
-from countermand.saga.model.values import EXACT_VALUE
+from countermand.saga.model.values import EXACT_VALUE, map_texts, well_formed
 from countermand.tools.functions import hints_of
-from countermand.tools.langchain.invocation import code_of, is_async
 from countermand.tools.langchain.results import AnyResults, as_json
-from countermand.tools.langchain.saga_tool import DECLARED, Invocation
-from countermand.tools.refusals import is_settled
-from countermand.tools.results import result_type
+from countermand.tools.langchain.saga_tool import DECLARED, Invocation, code_of, is_async
+from countermand.tools.results import is_settled, result_type
 
 RECORDING = "recording/"
 """Precedes a saga's id in the name of the thread that keeps its runs."""
@@ -161,7 +158,11 @@ class Recorder(BaseCallbackHandler):
 
     @contextmanager
     def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
-        """Around a declared tool's code, which runs and adds its result to the list unless that has one already."""
+        """Record one attempt of a declared tool.
+
+        The caller runs the tool's code and appends its result to the yielded list, unless the list has a result
+        already.
+        """
         returned: list[object] = []
         try:
             yield returned
@@ -264,7 +265,7 @@ class Recorder(BaseCallbackHandler):
             self._add(self._undeclared.pop(run_id), None, error)
 
     def _add(self, call: ToolCall, step: StepContext | None = None, error: BaseException | None = None) -> None:
-        """Of a step's attempts only the last is kept, since a replay need not wait for retries."""
+        """Record a call. Only the last attempt of a step is kept, since a replay need not wait for retries."""
         if isinstance(error, GraphBubbleUp):
             return
         call, calls = call.model_copy(update={"error": error and RecordedError.of(error)}), self.recorded.tool_calls
@@ -337,7 +338,7 @@ def results_of(invocation: Invocation) -> AnyResults:
 
 @contextmanager
 def _never_failing() -> Generator[None]:
-    """A recording must not change how its run ends. A replay names the call that is missing."""
+    """Log errors instead of raising them: a recording must not change how its run ends."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - see above

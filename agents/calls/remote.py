@@ -2,18 +2,19 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import TypeVar
 
+from langchain_core.messages import AIMessage
+from pydantic import TypeAdapter
 from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.calls.decisions import Decisions
-from countermand.agents.calls.engine import Engine
-from countermand.agents.calls.handoff import Handoff
+from countermand.agents.calls.engine import Engine, Handoff
+from countermand.agents.models.prices import usage_of
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import (
     CallRequest,
@@ -27,17 +28,22 @@ from countermand.saga.driven.messages import (
     Reply,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
-from countermand.saga.execution.late_attempts import LateResult, report_late
+from countermand.saga.execution.activity_calls import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.restored import STOPPED, was_held
 from countermand.saga.model.errors import TemporalUnreachable
+from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
+
+_Unsent = tuple[ModelDecision, JsonObject | None, str]
+"""A decision, the usage that its answer reports, and the ``provider:model`` by which that is priced."""
+
+_UNSENT = TypeAdapter(list[_Unsent])
 
 T = TypeVar("T")
 
@@ -48,8 +54,60 @@ _APPROVAL_POLL = 0.5
 _ASK_WITHIN = timedelta(seconds=5)
 
 
+class Decisions:
+    """The model calls that a saga has not been told of. They travel with the next request, to save a round trip.
+
+    Each request carries all that are not acknowledged yet, so that no parallel call reaches the saga before the model
+    call that chose it.
+
+    Attributes:
+        announce_step: Whether a model has asked for an effect.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.announce_step = False
+        self._engine = engine
+        self._unsent: dict[str, _Unsent] = {}
+        self._pricing = asyncio.Lock()
+
+    def add(self, decision: ModelDecision, usage: JsonObject | None, model: str) -> None:
+        """Keep a decision, from any thread. Its usage is priced only if it is sent, by ``provider:model``."""
+        self._unsent[decision.id] = decision, usage, model
+
+    def dump(self) -> str:
+        """Serialize the unsent decisions for a checkpoint."""
+        return _UNSENT.dump_json([*self._unsent.copy().values()]).decode()
+
+    def restore(self, dumped: str) -> None:
+        """Add the decisions that a lost run has dumped. The saga ignores those that it already has."""
+        for unsent in _UNSENT.validate_json(dumped):
+            self.add(*unsent)
+
+    @asynccontextmanager
+    async def sending(self) -> AsyncGenerator[tuple[ModelDecision, ...]]:
+        """Yield the decisions for one request to carry, and forget them once that request has succeeded."""
+        # The lock keeps parallel requests in their order.
+        async with self._pricing:
+            unsent = self._unsent.copy()
+            decisions = tuple([await self._priced(*known) for known in unsent.values()])
+        yield decisions
+        for id_ in unsent:
+            self._unsent.pop(id_, None)
+
+    async def _priced(self, decision: ModelDecision, reported: JsonObject | None, model: str) -> ModelDecision:
+        # LangChain gives an answer from its cache a usage without tokens, if it had none.
+        if reported is None or "input_tokens" not in reported:
+            return decision
+        await self._engine.client()
+        answer = AIMessage("", usage_metadata=reported)
+        price = self._engine.prices.get(model) or self._engine.prices.get(decision.model)
+        # The first call loads the list prices, and leases must be renewed meanwhile.
+        usage = await asyncio.to_thread(usage_of, answer, model, price)
+        return decision.model_copy(update={"usage": usage})
+
+
 class RemoteSaga:
-    """A saga that may not have been started yet.
+    """A client's handle to one ``ApplicationSaga``, whose workflow may not have been started yet.
 
     Attributes:
         start: How it runs, if the next call starts it.
@@ -70,7 +128,7 @@ class RemoteSaga:
         self._waiting = 0
 
     async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
-        """Make a call, whose attempts go to the ``handoff``."""
+        """Send a call to the saga, and return its reply. The call's attempts run through the ``handoff``."""
         activities = self._engine.activities
         activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
         self.started = True
@@ -120,11 +178,14 @@ class RemoteSaga:
         await self._request(lambda driven: driven.begin(memo))
 
     async def progress(self) -> Progress | None:
-        """How far the saga is, without taking it over; None if it does not exist."""
+        """Query the saga's progress without taking it over. Returns None if the saga does not exist."""
         return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
 
     async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
-        """Wait for a saga that another run drives. None if it is paused, is not awaited any more, or has no history."""
+        """Wait for the end of a saga that another run drives.
+
+        Returns None if the saga pauses, is no longer awaited, or has no history.
+        """
         handle = (await self._engine.client()).get_workflow_handle_for(ApplicationSaga.run, self.id)
         result = asyncio.create_task(if_found(handle.result()))
         try:
@@ -152,12 +213,12 @@ class RemoteSaga:
         return await self._request(lambda driven: driven.handle.query(ApplicationSaga.result, identity))
 
     async def is_pending(self, approval_id: str) -> bool:
-        """Whether an approval is still open after a moment."""
+        """Wait for one polling interval, and return whether the approval is still undecided."""
         await asyncio.sleep(_APPROVAL_POLL)
         return any(approval.id == approval_id for approval in (await self.status()).approvals)
 
     async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
-        """Whether a step is pending as before, ``after`` some seconds."""
+        """Wait up to ``after`` seconds, and return whether the step is still pending and unchanged."""
         self._waiting += 1
         try:
             await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
@@ -170,7 +231,7 @@ class RemoteSaga:
         return await self._request(DrivenTransaction.status)
 
     async def pause(self, pause: Pause) -> None:
-        """Send notes; with a deadline, leave the saga to whoever resumes it."""
+        """Send the memo's changes. With a deadline, also stop renewing the lease, so that another run can resume."""
         pause = pause.model_copy(update={"client": self.start.client})
         if pause.deadline is not None:
             self._paused = True
@@ -194,7 +255,10 @@ class RemoteSaga:
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
     ) -> Ended | None:
-        """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
+        """Commit the saga, or roll it back if there is a ``cause``.
+
+        Returns how it has really ended, which may differ if it had ended before; or None if it does not exist.
+        """
         calls, ended = self._calls.copy(), None
         try:
             for handoff in calls:
@@ -213,7 +277,7 @@ class RemoteSaga:
         return ended
 
     async def _hand_in(self, evidence: LateResult | None) -> None:
-        """In the background, deliver a result that an outage has kept from the saga, so that it needs no person."""
+        """Deliver a result that an outage has kept from the saga, in the background, so that no person is needed."""
         if evidence is not None:
             self._in_background(report_late(await self._engine.client(), evidence))
 
@@ -224,13 +288,13 @@ class RemoteSaga:
         self._forget()
 
     def _in_background(self, work: Coroutine[object, object, object]) -> None:
-        """The process waits for the work before it exits."""
+        """Run a coroutine in the background. The process waits for it before it exits."""
         task = asyncio.create_task(work)
         self._engine.before_exit[task] = lambda: task
         task.add_done_callback(self._engine.before_exit.pop)
 
     async def _after_revocation(self, progress: Progress) -> Progress:
-        """A run that is replayed must not get the results of calls that were revoked since."""
+        """Replace a committed saga's report by that of its revocation, so that no replay gets revoked results."""
         client = await self._engine.client()
         report = await if_found(client.get_workflow_handle(f"{REVOKE}{self.id}", result_type=SagaReport).result())
         if report is None or progress.ended is None:

@@ -54,7 +54,7 @@ class FirstOutcome:
         return Reply(result=step.result) if step.outcome is Outcome.DONE else Reply(error=step.message or "refused")
 
     def left_over(self) -> IdempotencyError | None:
-        """An error if a repeat has made some of the first request's calls, and not all. It may skip them all."""
+        """Return an error if the repeat has made some of the first request's calls, but not all."""
         is_partial = self._has_called and any(step.outcome is Outcome.DONE for step in self.steps)
         return IdempotencyError(self.key) if is_partial else None
 
@@ -62,7 +62,10 @@ class FirstOutcome:
 async def claim(
     engine: Engine, request: Request, start: OpenTransaction, caller: Caller
 ) -> tuple[RemoteSaga, FirstOutcome | None]:
-    """A request's saga, and its outcome unless this delivery has started it. Raises as ``Transaction.claim``."""
+    """Start a request's saga, or wait for the outcome of the delivery that has started it.
+
+    Returns the saga, and that outcome unless this delivery is the first. Raises as ``Transaction.claim`` does.
+    """
 
     async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
         await RemoteSaga(engine, saga_id, start).begin(memo)
@@ -116,7 +119,7 @@ class Remains:
         self.tools.update(step.tool for step in self.calls)
 
     def why_not(self, tool: str, args: JsonObject) -> str:
-        """Why a call is refused; empty if it is not."""
+        """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
         same = (step.call.saga_id for step in self.calls if (step.tool, step.args) == (tool, args))
         saga_id = next(same, "")
         return saga_id and f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"

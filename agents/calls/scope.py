@@ -12,52 +12,51 @@ from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller
 from countermand.agents.calls.step import StepCall, Task, running_tool, show_in_stream
-from countermand.agents.calls.transaction import Terms, Transaction
+from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.saga.policy.simulated_values import is_simulated
-from countermand.saga.policy.taint import untrusted_values
-from countermand.tools.langchain.invocation import error_in
+from countermand.saga.policy.calls import is_simulated
+from countermand.saga.policy.ownership import untrusted_values
 from countermand.tools.langchain.results import as_json
-from countermand.tools.langchain.saga_tool import Invocation, SagaTool
+from countermand.tools.langchain.saga_tool import Invocation, SagaTool, error_in
 
 TASK = "langgraph_checkpoint_ns"
 """The entry of a config's metadata that identifies a task of a graph."""
 
 
 def task_ids(config: RunnableConfig | None) -> list[str]:
-    """The graph's task that the calling code belongs to, and that of a config; empty outside a graph."""
+    """Return the ids of the graph tasks that the calling code and ``config`` belong to; none outside a graph."""
     return [task for known in (ensure_config(), config or {}) if (task := (known.get("metadata") or {}).get(TASK))]
 
 
 @dataclass(frozen=True, eq=False)
 class CallScope:
-    """A block or a run of a wrapped graph, which may be nested in others.
+    """The surroundings of a tool call: a ``transaction()`` block or a run of a wrapped graph, possibly nested.
 
     Attributes:
         transaction: The transaction that it belongs to.
-        terms: Its own arguments.
+        options: Its own arguments.
         block: The task of the calls that no graph makes.
         tasks: The tasks of the run and of its subgraphs, by their ids.
         outer: The scopes around it.
     """
 
     transaction: Transaction
-    terms: Terms = field(default_factory=Terms)
+    options: TransactionOptions = field(default_factory=TransactionOptions)
     block: Task = field(default_factory=Task)
     tasks: Mapping[str, Task] = field(default_factory=dict[str, Task])
     outer: Sequence["CallScope"] = ()
 
     @property
     def may_continue(self) -> bool:
-        """Whether the refusals within it are left to the agent."""
-        return any(scope.terms.on_refusal == "continue" for scope in (self, *self.outer))
+        """Whether this scope or one around it has ``on_refusal="continue"``."""
+        return any(scope.options.on_refusal == "continue" for scope in (self, *self.outer))
 
-    def nested(self, terms: Terms, tasks: Mapping[str, Task] | None = None) -> Self:
-        """A scope within this one. Raises ``CountermandError`` if its terms don't fit the saga."""
-        self.transaction.join(terms)
-        return replace(self, terms=terms, tasks=self.tasks if tasks is None else tasks, outer=(self, *self.outer))
+    def nested(self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None) -> Self:
+        """A scope within this one. Raises ``CountermandError`` if its options don't fit the saga."""
+        self.transaction.join(options)
+        return replace(self, options=options, tasks=self.tasks if tasks is None else tasks, outer=(self, *self.outer))
 
     def task(self, config: RunnableConfig | None = None) -> Task | None:
         """The task of the calling code, or else of a config; None in a graph that is outside a wrapped one."""
@@ -65,7 +64,7 @@ class CallScope:
         return next((self.tasks[id_] for id_ in ids if id_ in self.tasks), None) if ids else self.block
 
     def call(self, invocation: Invocation) -> object:
-        """See ``Scope``."""
+        """Run a tool call as a step of the saga, or directly if it is a plain read."""
         invocation = self._watched(invocation)
         with self._calling(invocation) as (step, returned):
             if step is None:
@@ -75,7 +74,7 @@ class CallScope:
             return step.for_caller(returned(step.result()))
 
     async def acall(self, invocation: Invocation) -> object:
-        """See ``Scope``."""
+        """The async form of ``call``."""
         invocation = self._watched(invocation)
         with self._calling(invocation) as (step, returned):
             if step is None:
@@ -85,10 +84,10 @@ class CallScope:
             return step.for_caller(returned(step.result()))
 
     def note_invalid(self, name: str, call_id: str | None) -> None:
-        """See ``Scope``. The call counts as refused."""
+        """Record a call with invalid arguments, which counts as refused."""
         if (task := self.task()) is not None:
-            self.transaction.apply_terms()
-            entry = self.transaction.ledger.enter(task.position, name, None, by_model=call_id is not None)
+            self.transaction.apply_options()
+            entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
             entry.running, entry.refusal = False, f"{name}: its arguments are invalid"
             entry.call_id, entry.excused = call_id, self.may_continue
 
@@ -98,17 +97,17 @@ class CallScope:
         Raises:
             ToolDeclarationError: It is about to run, but may not.
         """
-        terms = [self.transaction.terms, *(scope.terms for scope in (self, *self.outer))]
+        options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
         # What a declared tool does is covered by its undo.
-        if self._calling_tool() or any(fnmatchcase(name, read) for each in terms for read in each.reads):
+        if self._calling_tool() or any(fnmatchcase(name, read) for each in options for read in each.reads):
             return False
-        if not has_run and any(each.undeclared == "refuse" or each.dry_run for each in terms):
+        if not has_run and any(each.undeclared == "refuse" or each.dry_run for each in options):
             error = ToolDeclarationError(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
             self.transaction.fail(error)
             raise error
-        self.transaction.ledger.undeclared.add(name)
+        self.transaction.memo.undeclared.add(name)
         return True
 
     @contextmanager
@@ -119,11 +118,11 @@ class CallScope:
         results: list[object] = []
         step = None
         (task or self.block).show_messages(transaction)
-        planned = transaction.terms.dry_run and is_simulated(args)
+        planned = transaction.options.dry_run and is_simulated(args)
         if planned or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._checked(task, tool), invocation, args, excused=self.may_continue)
         elif tool.untrusted_output:
-            transaction.apply_terms()
+            transaction.apply_options()
             transaction.reads.read_untrusted = True
         try:
             yield step, lambda result: results.append(result) or result
@@ -141,7 +140,7 @@ class CallScope:
         )
 
     def _checked(self, task: Task | None, tool: AnyTool) -> Task:
-        """The task of a step. Raises ``CountermandError`` if the step can't be made here."""
+        """Return the task in which a step is made. Raises ``CountermandError`` if no step can be made here."""
         transaction = self.transaction
         if outer := self._calling_tool():
             # Both undos would run.
@@ -152,11 +151,11 @@ class CallScope:
             # The graph's interrupts, retries and failures would go unnoticed.
             transaction.fail(error := NoTransaction(tool.name))
             raise error
-        for own in (scope.terms.principal for scope in (self, *self.outer)):
+        for own in (scope.options.principal for scope in (self, *self.outer)):
             # An agent must not act in another user's saga. Without a context of its own, it acts for the saga's.
-            if own and own is not transaction.terms.principal:
+            if own and own is not transaction.options.principal:
                 with suppress(AttributeError, LookupError, TypeError):
-                    transaction.apply_terms()
+                    transaction.apply_options()
                     transaction.check_principal(own(get_runtime()) if callable(own) else own)
         return task
 
@@ -165,8 +164,8 @@ class CallScope:
         return name if transaction is self.transaction else None
 
     def _is_step(self, tool: SagaTool) -> bool:
-        """A read is one only if a rule applies to it, or if it takes a step's key."""
-        policy, declared = self.transaction.terms.policy, tool.declaration
+        """Whether the tool's calls go through the saga. A read does only if a rule applies, or if it takes a key."""
+        policy, declared = self.transaction.options.policy, tool.declaration
         ruled = policy is not None and (
             tool.name in policy.ruled_tools or (policy.tools is not None and tool.name not in policy.tools)
         )

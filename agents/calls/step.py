@@ -1,6 +1,7 @@
 """Takes one call of a declared tool through its saga, and gives the caller what the tool would have given it."""
 
 import inspect
+import re
 import uuid
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -20,15 +21,13 @@ from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.approvals import Answer, Edit, Questions
 from countermand.agents.calls.caller import Caller, CallerLeft, Job
-from countermand.agents.calls.details import agent_in, script_tools_of
-from countermand.agents.calls.handoff import Handoff
+from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
-from countermand.agents.calls.ledger import Position
+from countermand.agents.calls.memo import Position
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.repeats import REPEAT
 from countermand.agents.calls.transaction import Transaction, logger
-from countermand.saga.driven.described import describe
-from countermand.saga.driven.messages import CallDetails, CallRequest, Reply
+from countermand.saga.driven.messages import CallDetails, CallRequest, DescribedTool, Reply, describe
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -38,22 +37,21 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
+from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
-from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
-from countermand.saga.model.scope import bound
 from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Effect, JsonObject, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.arguments import parse_arguments, stored_arguments
+from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
-from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
 from countermand.tools.langchain.results import ExternalResult, as_plain
-from countermand.tools.langchain.saga_tool import Invocation
-from countermand.tools.refusals import is_refusal
+from countermand.tools.langchain.saga_tool import Definition, Invocation, is_async, message_in, parse, text_of
+from countermand.tools.results import is_refusal
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -84,7 +82,7 @@ class Task:
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
 
     def calls_of(self, tool: str) -> int:
-        """How many of a model's calls of a tool it answers. A hand-written tool node passes on no ids."""
+        """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
         last = self.messages[-1] if self.messages else None
         return sum(call["name"] == tool for call in last.tool_calls) if isinstance(last, AIMessage) else 0
 
@@ -94,7 +92,10 @@ class Task:
 
 
 class StepCall:
-    """One call. The caller waits for ``run`` within ``entered``, and then takes the ``result``."""
+    """One tool call on its way through the saga.
+
+    The caller waits for ``run`` within ``entered``, and then takes the ``result``.
+    """
 
     def __init__(
         self, transaction: Transaction, task: Task, invocation: Invocation, args: JsonObject, *, excused: bool
@@ -103,11 +104,11 @@ class StepCall:
         self._transaction, self._task, self._invocation = transaction, task, invocation
         self._tool, call_id = invocation.tool.declaration, invocation.call_id
         self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
-        # The ledger counts a script as one effect.
+        # The memo counts a script as one effect.
         self._is_read = self._tool.effect is Effect.READ and not self._script_tools
         self._agent = agent_in(invocation.config.get("metadata") or {})
         self._by_model = call_id is not None or task.calls_of(self._tool.name) > 0
-        self._entry = entry = transaction.ledger.enter(
+        self._entry = entry = transaction.memo.enter(
             task.position,
             self._tool.name,
             args,
@@ -128,7 +129,7 @@ class StepCall:
 
     @contextmanager
     def entered(self) -> Generator[None]:
-        """Keep the ledger's entry up to date, however the wait for ``run`` ends."""
+        """Keep the memo's entry up to date, however the wait for ``run`` ends."""
         transaction, entry = self._transaction, self._entry
         try:
             if not entry.committed_in:
@@ -153,7 +154,7 @@ class StepCall:
             entry.superseded |= self._is_read or self._reply.repeated
 
     async def run(self, caller: Caller) -> None:
-        """On the engine's loop: send the call until it no longer waits for an approval, or for its provider."""
+        """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
         transaction, questions, entry = self._transaction, self._task.questions, self._entry
         if entry.committed_in:
             self._reply = await transaction.saga(entry.committed_in).result(entry.identity)
@@ -190,7 +191,7 @@ class StepCall:
         transaction, reply, saga_id = self._transaction, self._reply, self._transaction.remote.id
         if not self._is_read and not interrupts(self._raised):
             outcome = "failed" if reply.result is None else "queued" if self._tool.outbox else "done"
-            outcome = "planned" if transaction.terms.dry_run and reply.result is not None else outcome
+            outcome = "planned" if transaction.options.dry_run and reply.result is not None else outcome
             event = {"countermand": "step", "saga": saga_id, "tool": self._tool.name, "call": self._entry.shown}
             show_in_stream({**event, "outcome": outcome})
         if reply.ended is not None:
@@ -211,7 +212,7 @@ class StepCall:
             raise
 
     def for_caller(self, result: object) -> object:
-        """The ``result``, in which a model also reads if it is that of an earlier call."""
+        """Add a note for the model to a result that comes from an earlier call, as with ``once_per``."""
         tool, call_id = self._invocation.tool, self._invocation.call_id
         if not self._reply.repeated or call_id is None:
             return result
@@ -227,10 +228,10 @@ class StepCall:
             raise NoTransaction(self._tool.name)
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
-        dry_run, definition, reads = transaction.terms.dry_run, invocation.tool.definition, transaction.reads
+        dry_run, definition, reads = transaction.options.dry_run, invocation.tool.definition, transaction.reads
         args, last = _recorded_arguments(invocation, dry_run=dry_run), answers[-1] if answers else None
         if refusal := transaction.remains.why_not(self._tool.name, args):
-            transaction.ledger.decision.abort_reason = refusal
+            transaction.memo.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
         tools = self._script_tools or [self._tool]
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
@@ -260,7 +261,7 @@ class StepCall:
         handoff = Handoff(
             invocation.tool.definition, self._context, caller, lambda step: self._attempt(invocation, step)
         )
-        with transaction.ledger.sending() as notes:
+        with transaction.memo.sending() as notes:
             call = transaction.remote.call(request.model_copy(update={"notes": notes}), handoff, transaction.decisions)
             reply = await transaction.showing_undos(call, caller, lambda: self._raised)
         entry.interrupts = len(self._answers.places) or entry.interrupts
@@ -268,11 +269,11 @@ class StepCall:
         return reply
 
     def _check_pivot(self) -> None:
-        """An irreversible call is refused while the saga would be rolled back anyway."""
-        ledger = self._transaction.ledger
-        if ledger.decision.abort_reason:
+        """Refuse an irreversible call if the saga would be rolled back anyway."""
+        memo = self._transaction.memo
+        if memo.decision.abort_reason:
             raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
-        for other in () if self._transaction.terms.on_refusal == "continue" else ledger.refused():
+        for other in () if self._transaction.options.on_refusal == "continue" else memo.refused():
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
 
@@ -289,7 +290,7 @@ class StepCall:
 
     @contextmanager
     def _attempting(self) -> Generator[None]:
-        """Around the tool's code: turns its errors into the ``ToolError`` that says what they mean for the step."""
+        """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
         declared, results = self._invocation.tool.definition.declared, self._invocation.tool.definition.results
         self._returned, self._refused, self._raised = [], [], None
         try:
@@ -354,7 +355,10 @@ class StepCall:
             pause = min(1.5 * pause, _LONGEST_PAUSE)
 
     async def _suspension(self, shown: Mapping[str, object], questions: Questions) -> GraphInterrupt:
-        """Not by ``interrupt``: this takes no resume value, and so must not count among the task's questions."""
+        """Save the memo, and return an interrupt that takes no resume value.
+
+        ``interrupt()`` would count it among the task's questions.
+        """
         await self._transaction.save()
         return GraphInterrupt((Interrupt.from_ns(shown, questions.task_id),))
 
@@ -362,7 +366,7 @@ class StepCall:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned
         if returned:
             return returned[0]
-        if self._transaction.terms.dry_run and not self._script_tools:
+        if self._transaction.options.dry_run and not self._script_tools:
             return _simulated(self._invocation, recorded)
         if self._tool.outbox:
             queued = recorded if call_id else Queued()
@@ -379,7 +383,7 @@ class StepCall:
         return result
 
     def _refusal(self) -> object:
-        """Plain code gets what the tool has raised or returned. A model gets an error message."""
+        """Report a refusal: to plain code as the tool raised or returned it, and to a model as an error message."""
         raised, refused, tool, call_id = self._raised, self._refused, self._invocation.tool, self._invocation.call_id
         if call_id is None and refused:
             return refused[0]
@@ -398,9 +402,9 @@ class StepCall:
         return (message, None) if tool.response_format == "content_and_artifact" else message
 
     def _warning(self) -> str:
-        """Tells the model what the refusal will undo, so that it does not announce those calls as done."""
+        """Return a warning of what the refusal will undo, so that the model does not announce those calls as done."""
         transaction, entry = self._transaction, self._entry
-        effects = [effect.shown for effect in transaction.ledger.effects()]
+        effects = [effect.shown for effect in transaction.memo.effects()]
         if not effects or entry.excused or self._is_read:
             return ""
         same = f"the same arguments, apart from {', '.join(sorted(entry.may_differ))}" if entry.may_differ else ""
@@ -427,7 +431,7 @@ def is_for_pending(interrupt: Interrupt) -> bool:
 
 
 def log_pending(pending: PendingStep, saga_id: str) -> None:
-    """Say why a call blocks; without its URL, since whoever has that can act in the user's place."""
+    """Log why a call blocks. The step's URL is left out, since whoever has it can act in the user's place."""
     logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)
 
 
@@ -470,3 +474,13 @@ def _edited(invocation: Invocation, edit: Edit) -> Invocation:
         return replace(invocation, arguments=parse(tool.wrapped, {**action.args, **injected}, invocation.call_id))
     except ValueError as error:
         raise PolicyRefused("approval", f"the reviewer's arguments are invalid: {as_one_line(error)}") from error
+
+
+def agent_in(metadata: Mapping[str, object]) -> str | None:
+    """The name that ``create_agent`` has given to the agent of a run."""
+    return re.sub(r"[^A-Za-z0-9._-]", "-", str(metadata.get("lc_agent_name") or ""))[:64] or None
+
+
+def script_tools_of(definition: Definition) -> tuple[DescribedTool, ...]:
+    """The tools that a script may call, with what the saga needs to plan it."""
+    return tuple(describe(each.tool, each.results.schema()) for each in definition.script_tools)

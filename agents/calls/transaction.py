@@ -14,13 +14,12 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.decisions import Decisions
 from countermand.agents.calls.engine import Engine
-from countermand.agents.calls.ledger import Decision, Ledger
+from countermand.agents.calls.memo import CallMemo, Decision
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
-from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.remote import Decisions, RemoteSaga
 from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
 from countermand.saga.driven.messages import OpenTransaction, Pause
 from countermand.saga.model.errors import (
@@ -37,8 +36,8 @@ from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaR
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
@@ -60,7 +59,7 @@ _LOOK_FOR_UNDOS = 0.2
 
 
 @dataclass(frozen=True)
-class Terms:
+class TransactionOptions:
     """The arguments of ``wrap`` and ``transaction``; None where none was given."""
 
     principal: PrincipalSource | None = None
@@ -75,7 +74,7 @@ class Terms:
     dry_run: bool = False
 
     def __post_init__(self) -> None:
-        """Reject what would otherwise be noticed after an effect."""
+        """Reject invalid options now; otherwise they would be noticed only after an effect."""
         if self.keep_open is not None and not (type(self.keep_open) is timedelta and self.keep_open > timedelta()):
             raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
         if self.on_refusal not in {None, "rollback", "continue"}:
@@ -126,14 +125,14 @@ class Finished:
     open_until: datetime | None = None
 
     def note_on(self, error: ErrorT) -> ErrorT:
-        """The error, with a note of what was undone."""
+        """Add a note of what was undone to an error, and return that error."""
         error.add_note(f"Saga {self.report and self.report.id}: {self.notice}")
         return error
 
 
 @dataclass
 class Served:
-    """A run that a worker makes for a turn. Its saga exists already, and outlives it.
+    """A run of a served graph, which a worker makes for a turn. The turn's saga exists already, and outlives the run.
 
     Attributes:
         name: The name of the turn's runs in the positions of their calls.
@@ -151,14 +150,14 @@ class Served:
 
 
 class Reader(Protocol):
-    """A thread on which a transaction has run."""
+    """A LangGraph thread on which a transaction has run, and which learns how that transaction ends."""
 
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Bring the thread's messages up to date with the transaction's end."""
 
 
 class Transaction:
-    """A saga whose workflow starts with its first effect, or earlier if it has an idempotency key.
+    """The client's side of one saga. Its workflow starts with the first effect, or at once with an idempotency key.
 
     Attributes:
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
@@ -172,8 +171,10 @@ class Transaction:
         recorder: Set if its run is recorded or replayed.
     """
 
-    def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
-        self.engine, self.terms, self.ledger, self.reads = engine, terms, Ledger(), Reads()
+    def __init__(
+        self, engine: Engine, options: TransactionOptions, *, lease: timedelta, resume_within: timedelta
+    ) -> None:
+        self.engine, self.options, self.memo, self.reads = engine, options, CallMemo(), Reads()
         self._lease, self._resume_within = lease, resume_within
         self.state: Running | Finished = Running()
         self.remote = self.saga(f"run-{uuid.uuid4().hex}")
@@ -197,15 +198,15 @@ class Transaction:
         return isinstance(self.state, Finished)
 
     def fail(self, error: BaseException | None) -> None:
-        """Keep it from committing. The first error counts."""
+        """Keep the transaction from committing. Only the first error is kept."""
         if self.state == Running():
             self.state = Running(error)
 
     def next_deadline(self) -> datetime | None:
-        """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
-        effects, keep_open = self.ledger.effects(), None if self.terms.dry_run else self.terms.keep_open
+        """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
+        effects, keep_open = self.memo.effects(), None if self.options.dry_run else self.options.keep_open
         # After its pivot, neither silence nor a later failure could undo it.
-        if keep_open is None or self.ledger.decision != Decision() or not effects or any(e.pivots for e in effects):
+        if keep_open is None or self.memo.decision != Decision() or not effects or any(e.pivots for e in effects):
             return None
         return datetime.now(UTC) + keep_open
 
@@ -220,12 +221,12 @@ class Transaction:
             IdempotencyError: The key was used for another request.
             SagaRolledBack: The first request has left something in effect, or was revoked.
         """
-        if self.terms.dry_run:
+        if self.options.dry_run:
             raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
-        if self.terms.keep_open:
+        if self.options.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
         key, principal = request.key, request.principal
-        start = OpenTransaction(lease=self._lease, policy=self.terms.policy or Policy(), principal=principal)
+        start = OpenTransaction(lease=self._lease, policy=self.options.policy or Policy(), principal=principal)
         try:
             self.remote, self.first = await claim(self.engine, request, start, caller)
         except RPCError as error:
@@ -234,9 +235,9 @@ class Transaction:
         if self.first is None and not self.is_finished:  # If the run was cancelled meanwhile, the lease runs out.
             await self.remote.hold()
 
-    def join(self, inner: Terms) -> None:
+    def join(self, inner: TransactionOptions) -> None:
         """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
-        outer = self.terms
+        outer = self.options
         if inner.dry_run and not outer.dry_run:
             error = CountermandError("a dry run is a whole saga: pass dry_run to the outermost run or block")
             self.fail(error)
@@ -250,7 +251,7 @@ class Transaction:
             raise CountermandError(
                 f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
             )
-        self.terms = replace(
+        self.options = replace(
             outer,
             principal=outer.principal or inner.principal,
             policy=outer.policy or inner.policy,
@@ -258,7 +259,7 @@ class Transaction:
         )
 
     def check_open(self) -> None:
-        """Raise why the saga takes no further steps, if so."""
+        """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""
         ended, failure = self.remote.ended, self.state.failure
         if ended is not None and ended.report.state is not SagaState.COMMITTED:
             raise SagaRolledBack(ended.report) from failure
@@ -266,8 +267,8 @@ class Transaction:
             raise failure
 
     def prepare(self, definition: Definition) -> None:
-        """Before each step: check that it could be undone, and settle how the saga runs."""
-        tool, policy = definition.tool, self.terms.policy or Policy()
+        """Check before a step that its tool could be undone, and apply the options. Raises ``CountermandError``."""
+        tool, policy = definition.tool, self.options.policy or Policy()
         for each in definition.script_tools:
             self.prepare(each)
         if self.is_finished:
@@ -277,39 +278,46 @@ class Transaction:
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
         # With budgets, a model call has started the saga, and not a thread that has found it again.
-        is_continued = self.remote.started and not self.terms.budgets
-        if self.terms.keep_open and not (self.threads or self.served or is_continued or self.terms.dry_run):
+        is_continued = self.remote.started and not self.options.budgets
+        if self.options.keep_open and not (self.threads or self.served or is_continued or self.options.dry_run):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
         if unknown := policy.ruled_tools - catalog.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
-        if self.apply_terms() == ANONYMOUS and definition.needs_principal:
+        if self.apply_options() == ANONYMOUS and definition.needs_principal:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
 
-    def apply_terms(self) -> Principal:
-        """Within a task, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
-        source, policy = self.terms.principal, self.terms.policy or Policy()
+    def apply_options(self) -> Principal:
+        """Fix the principal and policy with which the saga starts, and return the principal.
+
+        Call it within a task: only there is LangGraph's runtime known, from which a function may take the principal.
+        """
+        source, policy = self.options.principal, self.options.policy or Policy()
         principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
-        if self.ledger.finishes:
+        if self.memo.finishes:
             self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
-                lease=self._lease, policy=policy, principal=principal, earlier=self.earlier, dry_run=self.terms.dry_run
+                lease=self._lease,
+                policy=policy,
+                principal=principal,
+                earlier=self.earlier,
+                dry_run=self.options.dry_run,
             )
         self.check_principal(principal)
         self._principal = principal
         return principal
 
     def continue_for(self, principal: Principal) -> None:
-        """Act for the principal of the saga that it takes over, and for nobody else."""
+        """Adopt the principal of a saga that is taken over. The transaction fails if it was given another one."""
         self.remote.start = self.remote.start.model_copy(update={"principal": principal})
-        if isinstance(self.terms.principal, Principal):
+        if isinstance(self.options.principal, Principal):
             # The run may commit without another call.
             try:
-                self.check_principal(self.terms.principal)
+                self.check_principal(self.options.principal)
             except CountermandError as error:
                 self.fail(error)
 
@@ -319,11 +327,9 @@ class Transaction:
             raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
 
     async def save(self, *, pause: bool = False) -> None:
-        """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
+        """Send the memo to the saga. With ``pause``, the saga then waits to be resumed."""
         remote = self.remote
-        has_news = (
-            self.ledger.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.ledger.entries)
-        )
+        has_news = self.memo.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.memo.entries)
         if pause and not remote.started and self._principal and (has_news or self.decisions.announce_step):
             # Only the saga can tell the run that resumes this one.
             with suppress(WorkflowAlreadyStartedError):
@@ -334,7 +340,7 @@ class Transaction:
 
     async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
         async with self.decisions.sending() as decisions:
-            with self.ledger.sending() as notes:
+            with self.memo.sending() as notes:
                 seen = self.reads.state()
                 await self.remote.pause(
                     Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
@@ -354,14 +360,14 @@ class Transaction:
             failure = failure or self.first.left_over()
             self.state = Finished(failure, None if failure else self.first.report)
             return self.state
-        if failure is None and remote.ended is None and self.ledger.paused and not self.unfinished:
+        if failure is None and remote.ended is None and self.memo.paused and not self.unfinished:
             await self.save(pause=True)
             self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
             return self.state
         cause = self._why_not_commit(failure)
         deadline = self.next_deadline() if cause is None and remote.ended is None else None
         if deadline and (report := await remote.status()).state is SagaState.OPEN:
-            await self._pause(self.terms.keep_open, for_message=True)
+            await self._pause(self.options.keep_open, for_message=True)
             self.state = Finished(None, report, open_until=deadline)
             return self.state
         report = await self._end(cause, error, caller)
@@ -371,7 +377,7 @@ class Transaction:
                 await thread.learn(replace(finished, failure=failure), caller)
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
-        if self.ledger.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
+        if self.memo.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
             report = await self._resumed_saga(cause or (report and report.cause))
             self.state = await self._finished(report)
         return self.state
@@ -379,13 +385,13 @@ class Transaction:
     async def _finished(self, report: SagaReport | None) -> Finished:
         if report is not None and report.state is not SagaState.COMMITTED:
             return Finished(self.state.failure, report, await notice_of(self.engine, report))
-        for refusal in map(masked_for_log, self.ledger.refusals() if report else ()):
+        for refusal in map(masked_for_log, self.memo.refusals() if report else ()):
             logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
         return Finished(self.state.failure, report)
 
     async def _resumed_saga(self, cause: Cause | None) -> SagaReport:
-        """The report of the saga that this one ``finishes``. It commits, unless its run has failed again."""
-        stopped = self.saga(self.ledger.finishes)
+        """Commit the saga that this one ``finishes`` unless there is a ``cause`` against it, and return its report."""
+        stopped = self.saga(self.memo.finishes)
         report = None if cause else await stopped.finish_by(self.remote.id)
         report = report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
         return report.model_copy(update={"cause": cause}) if cause and report.cause else report
@@ -417,11 +423,11 @@ class Transaction:
     async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
         remote = self.remote
         # Only its key has started the saga, so that the run ends as one without a saga would.
-        in_vain = cause is not None and self.key is not None and not self.ledger.entries
+        in_vain = cause is not None and self.key is not None and not self.memo.entries
         cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
         if remote.started and remote.ended is None:
             try:
-                if cause and (self.ledger.undeclared or any(entry.pivots for entry in self.ledger.entries)):
+                if cause and (self.memo.undeclared or any(entry.pivots for entry in self.memo.entries)):
                     await self.save()
                 async with self.decisions.sending() as decisions:
                     await self.showing_undos(remote.end(cause, self.answer, decisions), caller, lambda: cause)
@@ -437,24 +443,24 @@ class Transaction:
             return None
         if remote.started:
             raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
-        if cause is None or not self.ledger.entries or self.ledger.finishes:
+        if cause is None or not self.memo.entries or self.memo.finishes:
             return None
         # None of its calls has reached Temporal.
-        cause = cause.model_copy(update={"undeclared": tuple(sorted(self.ledger.undeclared))})
+        cause = cause.model_copy(update={"undeclared": tuple(sorted(self.memo.undeclared))})
         return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
 
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
-        ledger = self.ledger
-        if isinstance(error, Exception) and not ledger.decision.failed_check:
+        memo = self.memo
+        if isinstance(error, Exception) and not memo.decision.failed_check:
             kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
             return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
-        if not isinstance(error, Exception | None) or self.unfinished or ledger.is_midway():
+        if not isinstance(error, Exception | None) or self.unfinished or memo.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-        if reason := ledger.decision.failed_check or ledger.decision.abort_reason:
-            return Cause(kind=CauseKind.CHECK if ledger.decision.failed_check else CauseKind.ABORTED, message=reason)
-        if message := ledger.why_misjudged():
+        if reason := memo.decision.failed_check or memo.decision.abort_reason:
+            return Cause(kind=CauseKind.CHECK if memo.decision.failed_check else CauseKind.ABORTED, message=reason)
+        if message := memo.why_misjudged():
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
-        if self.terms.on_refusal != "continue" and (refused := ledger.refused()):
-            kind = CauseKind.REFUSED if ledger.effects() else CauseKind.NO_EFFECT
-            return Cause(kind=kind, message=ledger.why_unsettled(refused[0]))
+        if self.options.on_refusal != "continue" and (refused := memo.refused()):
+            kind = CauseKind.REFUSED if memo.effects() else CauseKind.NO_EFFECT
+            return Cause(kind=kind, message=memo.why_unsettled(refused[0]))
         return None

@@ -16,8 +16,7 @@ from pydantic import Field
 from temporalio import activity
 from temporalio.client import Client
 
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.start_input import StoredData, read_start_input
+from countermand.saga.history.requests import StoredData, if_found, read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Frozen

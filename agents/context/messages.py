@@ -6,18 +6,32 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
 from functools import partial
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import Annotated, TypeVar
 
-from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
-from pydantic import BaseModel, PlainSerializer, TypeAdapter
+from langchain_core.messages import (
+    AIMessage,
+    AnyMessage,
+    BaseMessage,
+    HumanMessage,
+    SystemMessage,
+    ToolCall,
+    ToolMessage,
+)
+from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter
 
-from countermand.saga.model.ijson import map_texts
+from countermand.agents.team.definition import Agent, Team
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import JsonObject
-from countermand.saga.model.values import EXACT_VALUE
+from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.values import EXACT_VALUE, map_texts
 
 MessageT = TypeVar("MessageT", bound=BaseMessage)
+
+MAX_CONVERSATION_BYTES = 600_000
+"""How much of its conversation a session keeps; a payload holds 2 MB. From half of this, it is summarized."""
+
+_QUESTION = "I have withdrawn some messages. What is left of them?"
 
 
 def _without_defaults(message: AnyMessage) -> JsonObject:
@@ -154,3 +168,100 @@ def _truncated_json(result: BaseModel) -> str:
 def cut_text(text: str, longest: int) -> str:
     """The beginning of a long text, with a note that it was cut."""
     return f"{text[:longest]} ... (cut: it had {len(text):,} characters)" if len(text) > longest else text
+
+
+# The content of a session's context: the agents' instructions, a summary of the older turns, and the newest ones.
+
+
+class Compaction(Frozen):
+    """A summary that a turn's graph has made, which the session's copy of the conversation adopts.
+
+    Attributes:
+        replaced: How many of the earlier turns' messages the summary replaces.
+        summary: The text that replaces them.
+
+    Example::
+
+        if turn.compaction.replaced:
+            print(turn.compaction.summary)
+    """
+
+    replaced: int = 0
+    summary: str = ""
+
+    def of(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
+        """The earlier turns, shortened. The summary has an answer, since some providers require alternating roles."""
+        exchange: list[AnyMessage] = [HumanMessage(self.summary), AIMessage("Understood.")] if self.replaced else []
+        return [*(as_notice(message, Notice.SUMMARY) for message in exchange), *messages[self.replaced :]]
+
+
+Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not compaction.replaced)]
+"""Not serialized if nothing was shortened."""
+
+
+def instruction_messages(team: Team) -> list[AnyMessage]:
+    """The instructions of all agents, which the context begins with."""
+    return [SystemMessage(agent.instructions) for agent in team.agents]
+
+
+def with_instruction_digests(team: Team) -> Team:
+    """The team with digests in place of its instructions; a session's turns read the texts from its context."""
+    agents = [agent.model_copy(update={"instructions": digest(agent.instructions)}) for agent in team.agents]
+    return team.model_copy(update={"agents": tuple(agents)})
+
+
+def find_instructions(agent: Agent, context: Sequence[AnyMessage]) -> str:
+    """The text of an agent's instructions, from the context if the agent has only their digest."""
+    texts = [message.text for message in context if isinstance(message, SystemMessage)]
+    return {digest(text): text for text in texts}.get(agent.instructions, agent.instructions)
+
+
+def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
+    """The places of the messages that the user wrote."""
+    return [
+        place
+        for place, message in enumerate(context)
+        if isinstance(message, HumanMessage) and not any(is_notice(message, notice) for notice in Notice)
+    ]
+
+
+def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
+    """A context within ``MAX_CONVERSATION_BYTES``, even if no model summarized it. The last turn is always kept."""
+    starts = turn_starts(context)
+    sizes = [len(Messages.dump_json([message])) for message in context]
+    before = [0, *accumulate(sizes)]
+    kept = [place for place in starts if before[-1] - before[place] <= MAX_CONVERSATION_BYTES] or starts[-1:]
+    return [*context[: starts[0]], *context[kept[0] :]] if kept else [*context]
+
+
+# What a conversation keeps of the messages that an edit has withdrawn: the effects that remain.
+
+
+class WithdrawnEffect(Frozen):
+    """A step of a withdrawn message that is in effect, or may be."""
+
+    saga: str
+    tool: str
+    args: str = Field(description="Masked, and cut to a line.")
+    undo: str = Field(description="What its undo does; empty if the edit can't undo it.")
+
+
+class Withdrawn(Frozen):
+    """The turns from ``first`` on are no longer part of the conversation."""
+
+    first: int
+    remains: tuple[WithdrawnEffect, ...] = ()
+
+
+def cut_back(conversation: Sequence[AnyMessage], turns: int, withdrawn: Withdrawn) -> list[AnyMessage]:
+    """A conversation without its last turns, and with a notice of what is left of them."""
+    cut = turn_starts(conversation)[-turns]
+    # They may be about the sagas of messages that are kept.
+    left = [message for message in conversation[cut:] if is_notice(message, Notice.SETTLEMENT)]
+    if withdrawn.remains:
+        calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
+        text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"
+        # Not in the user's name: the policy trusts the values that the user has written.
+        left.append(as_notice(AIMessage(text), Notice.EDIT))
+    question = [as_notice(HumanMessage(_QUESTION), Notice.EDIT)] if left else []
+    return [*conversation[:cut], *question, *left]

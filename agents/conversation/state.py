@@ -10,10 +10,9 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand.agents.context.attachments import Attachments
-from countermand.agents.context.messages import Message
-from countermand.agents.context.withdrawn import Withdrawn
+from countermand.agents.context.messages import Message, Withdrawn
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import InThread, ThreadState
+from countermand.agents.turn.messages import InThread, ThreadState
 from countermand.cache.values import Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked

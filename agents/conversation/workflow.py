@@ -11,32 +11,39 @@ from temporalio.exceptions import ApplicationError, ChildWorkflowError, Workflow
 from countermand.agents.context.attachments import (
     user_message,
 )
-from countermand.agents.context.history import (
+from countermand.agents.context.ledger_note import TRANSACTIONS
+from countermand.agents.context.messages import (
+    Notice,
+    as_json,
+    as_notice,
+    cut_back,
     drop_oldest_turns,
     instruction_messages,
     turn_starts,
     with_instruction_digests,
 )
-from countermand.agents.context.ledger_note import TRANSACTIONS
-from countermand.agents.context.messages import Notice, as_json, as_notice
-from countermand.agents.context.withdrawn import cut_back
 from countermand.agents.conversation.state import Edit, Say, SessionInput, SessionStatus, TurnState, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
+from countermand.agents.turn.messages import (
+    TOOL_MISSING,
+    Relay,
+    TurnInput,
+    TurnResult,
+    describe_settlement,
+    result_of_turn,
+)
 from countermand.agents.turn.relay import start_turn
-from countermand.agents.turn.request import TOOL_MISSING, Relay, TurnInput
-from countermand.agents.turn.result import TurnResult, describe_settlement, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
-from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.residuals import SETTLED
-from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.ijson import violation
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
-from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Principal
+from countermand.saga.model.values import violation
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000
@@ -96,7 +103,7 @@ class ChatSession:
                 await self._run_turn(self._queue.popleft())
         except asyncio.CancelledError:
             self._closed = self._cancelled = True
-        await uninterrupted(asyncio.create_task(workflow.wait_condition(workflow.all_handlers_finished)))
+        await uninterrupted(workflow.wait_condition(workflow.all_handlers_finished))
         if not self._cancelled and (self._queue or not self._closed):
             workflow.continue_as_new(self._next_input())
         await self._abandon_open_saga("the conversation was closed")
@@ -278,7 +285,7 @@ class ChatSession:
             await asyncio.shield(child)
         except asyncio.CancelledError:
             self._closed = True
-            await uninterrupted(asyncio.create_task(self._cancel_child(saga_id)))
+            await uninterrupted(self._cancel_child(saga_id))
             await uninterrupted(child)
             # The cancel is delivered only once, and queued turns must not start after it.
             self._cancelled = True
@@ -296,7 +303,10 @@ class ChatSession:
         self._ref = self._context().ref
 
     def _team_of_turn(self) -> Team:
-        """A model may repeat a call with other words, so every call of a tool whose effect has remained is asked."""
+        """Return the team with an approval for each tool whose earlier effect has remained.
+
+        A model may repeat a call in other words, so every call of such a tool asks.
+        """
         approvals = self._team.policy.approvals | dict.fromkeys(sorted(self._asked_tools), "always")
         return self._team.model_copy(update={"policy": self._team.policy.model_copy(update={"approvals": approvals})})
 
@@ -340,7 +350,7 @@ class ChatSession:
 
     async def _abandon_open_saga(self, reason: str) -> None:
         if self._open_since is not None:
-            await uninterrupted(asyncio.create_task(cancel_workflow(self._saga_id(self._open_since), reason)))
+            await uninterrupted(cancel_workflow(self._saga_id(self._open_since), reason))
             self._open_since = None
 
     def _continue_from(self, request: TurnInput, result: TurnResult) -> None:

@@ -1,5 +1,6 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownVariableType=false
-"""A thread's checkpoints form a tree, and the world has only one state. This module keeps a branch true to the world.
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Keeps each branch of a thread consistent with the effects that its other branches have had.
 
 A thread forks when a run starts from an older checkpoint, as after an edited message or a regenerated answer. It also
 branches when two runs overlap: each writes its own line of checkpoints, and the one that writes last is the thread.
@@ -17,11 +18,11 @@ from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.ledger import Ledger
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.agents.calls.transaction import Finished, Transaction
 from countermand.agents.graphs.threads import MERGED, Origin, Thread, stamp_of
-from countermand.saga.history.ledgers import all_steps
+from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
@@ -34,9 +35,9 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.policy.session import SessionState
-from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.revoke import revocable, revoke
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import tools_for
 
 _LARGEST_PAGE = 128
 """Of checkpoints. Each is read with its whole state."""
@@ -174,13 +175,13 @@ class Fork:
         return [report.id for report, _ in self.notices if report.state is SagaState.COMMITTED]
 
     async def pass_on(self) -> None:
-        """Give the run the results of the calls that stay, and their costs: an edit must not reset its limits."""
+        """Give the run the results and costs of the calls that stay committed: an edit must not reset the limits."""
         transaction = self.transaction
         for saga_id in self.committed:
             if (progress := await transaction.saga(saga_id).progress()) and progress.ended:
                 transaction.earlier = transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
                 if progress.principal == self.principal and not self._spans_runs:
-                    transaction.ledger.offer(progress, saga_id)
+                    transaction.memo.offer(progress, saga_id)
 
     @property
     def _spans_runs(self) -> bool:
@@ -195,7 +196,7 @@ class Fork:
         if (progress := await self.transaction.saga(saga_id).progress()) is None:
             # Only its history could tell.
             return "some"
-        effects = [entry for entry in Ledger.of(progress).effects() if not entry.committed_in]
+        effects = [entry for entry in CallMemo.of(progress).effects() if not entry.committed_in]
         later = [entry for entry in effects if entry.made > known_until]
         return "all" if later == effects else "some" if later else "none"
 
@@ -231,7 +232,7 @@ class Fork:
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
-        """Whether an open saga is left to the run: that makes the forgotten calls again, or is rolled back."""
+        """Whether an open saga is left to the new run, which must then repeat the forgotten calls or be rolled back."""
         return self._is_origins(saga_id) and not (self._spans_runs or (lost == "all" and self.undoes))
 
     async def _name(self, report: SagaReport) -> None:
@@ -246,7 +247,7 @@ class Fork:
 
 @dataclass(frozen=True)
 class ThreadOfRun:
-    """The thread of a run, at that run's end.
+    """Updates a run's thread when the run's transaction has ended.
 
     Attributes:
         since: The thread's newest checkpoint before the run began.

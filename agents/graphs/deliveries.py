@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """A run as one delivery of a request: whether it is a repeat, and the result that its saga keeps for repeats."""
 
@@ -14,7 +15,7 @@ from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.langgraph_internals import Graph, configured, with_runtime
-from countermand.agents.calls.ledger import Ledger
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import last_turn
 from countermand.agents.calls.repeats import FirstOutcome, first_outcome
 from countermand.agents.calls.transaction import Transaction
@@ -22,10 +23,10 @@ from countermand.agents.graphs.branches import branches
 from countermand.agents.graphs.threads import Origin, Stamp, Thread, is_open, is_over
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.types import JsonObject, Principal
-from countermand.saga.model.workflow_ids import REQUEST
 from countermand.saga.requests import Request, check_key
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_json, as_plain
 
@@ -56,7 +57,7 @@ class Start:
 
 
 class Delivery:
-    """A request may arrive more than once, and so may the answer to one of its interrupts.
+    """Recognizes a run that repeats a request, or that repeats the answer to an interrupt.
 
     Attributes:
         key: The idempotency key in the run's config.
@@ -70,8 +71,8 @@ class Delivery:
         self._transaction, self._thread, self._start, self._undoes = transaction, thread, start, undoes
 
     async def principal(self, caller: Caller) -> Principal:
-        """For whom the run acts."""
-        source, start = self._transaction.terms.principal, self._start
+        """Return the principal for whom the run acts."""
+        source, start = self._transaction.options.principal, self._start
         if callable(source):
             return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
         return source or self._transaction.remote.start.principal
@@ -91,7 +92,10 @@ class Delivery:
         return transaction.first and await self._result_of(transaction.first, caller)
 
     async def keep(self, output: Any, caller: Caller) -> None:  # noqa: ANN401 - whatever the graph returns
-        """Let the saga keep the run's output if its request has a key. The run that resumes it need not have that."""
+        """Store the run's output for the commit, if the saga's request has an idempotency key.
+
+        The saga's id shows that, since the run that resumes a request need not pass its key again.
+        """
         if self._transaction.remote.id.startswith(REQUEST):
             state, thread_id = _as_state(output, self._start.output_keys), self._thread and self._thread.id
             self._transaction.answer = await caller.call(self._start.results.kept, None, state, thread_id)
@@ -109,7 +113,7 @@ class Delivery:
         return await thread.is_answered_by(given, caller) and await is_open(transaction, stamp)
 
     async def _resume_once(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> None:
-        """An answer that comes twice must neither answer the next question, nor fork the thread."""
+        """Detect an answer that was delivered before: it must neither answer the next question, nor fork the thread."""
         transaction, given = self._transaction, self._start.input
         if given is None:
             return
@@ -124,12 +128,12 @@ class Delivery:
         remote = transaction.saga(stamp.saga)
         # The saga has them too, since a task can ask again without writing a checkpoint.
         progress = await remote.progress() if names else None
-        if not {*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())}.isdisjoint(names):
+        if not {*stamp.resumed_by, *(CallMemo.of(progress).resumed_by if progress else ())}.isdisjoint(names):
             first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
             transaction.first = FirstOutcome(names[0], first and first.report, {}, [])
 
     async def _result_of(self, first: FirstOutcome, caller: Caller) -> Result:
-        """From its saga, or else from its thread."""
+        """Read the first delivery's result from its saga, or else from its thread."""
         thread, report = self._thread and replace(self._thread, checkpoint_id=None), first.report
         if first.answer:
             return Result(await caller.call(self._start.results.restored, None, first.answer, thread and thread.id))

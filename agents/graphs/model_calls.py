@@ -16,15 +16,15 @@ from pydantic_core import PydanticCustomError, ValidationError
 from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller
-from countermand.agents.calls.details import agent_in
 from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.step import agent_in
 from countermand.agents.calls.transaction import Transaction
-from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, FINISH_REASONS, Finish, finish_of
+from countermand.agents.models.answers import FINISH_DESCRIPTIONS, FINISH_REASONS, Finish, finish_of
 from countermand.agents.models.names import reports_finish_reason
 from countermand.saga.driven.messages import ModelDecision, ModelRequest
-from countermand.saga.model.ijson import well_formed
-from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.model.values import well_formed
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import current_scope
 
@@ -73,9 +73,9 @@ class _ModelWatcher(BaseCallbackHandler):
         **kwargs: Any,
     ) -> None:
         transaction, metadata = self._transaction, metadata or {}
-        if transaction.terms.budgets:
+        if transaction.options.budgets:
             transaction.check_open()
-            transaction.apply_terms()
+            transaction.apply_options()
         model, name = model_in(metadata)
         call = self._calls[run_id] = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
         if _is_gated(transaction) and not _is_on_loop():
@@ -102,7 +102,7 @@ class _ModelWatcher(BaseCallbackHandler):
         if not self._transaction.remote.started and any(has_effect(made["name"]) for made in answer.tool_calls):
             # An interrupt before the call would start the saga. Only within a task can its principal be read.
             with suppress(Exception):  # The call itself reports it.
-                self._transaction.apply_terms()
+                self._transaction.apply_options()
                 decisions.announce_step = True
 
     @override
@@ -173,7 +173,7 @@ def has_effect(name: str) -> bool:
 
 
 def _is_gated(transaction: Transaction) -> bool:
-    return bool(transaction.terms.budgets or transaction.engine.limits_models)
+    return bool(transaction.options.budgets or transaction.engine.limits_models)
 
 
 def _is_on_loop() -> bool:
@@ -183,10 +183,10 @@ def _is_on_loop() -> bool:
 
 
 async def _admit(transaction: Transaction, agent: str | None) -> None:
-    """On the engine's loop: wait for the budgets, and then for the rate."""
-    budgets, remote, engine = transaction.terms.budgets, transaction.remote, transaction.engine
+    """Wait until the budgets and then the rate limit allow a model call. Runs on the engine's loop."""
+    budgets, remote, engine = transaction.options.budgets, transaction.remote, transaction.engine
     # A repeated request has no saga of its own, and a run that is past its pivot is completed.
-    if budgets and not (transaction.first or transaction.is_finished or transaction.ledger.finishes):
+    if budgets and not (transaction.first or transaction.is_finished or transaction.memo.finishes):
         try:
             request = ModelRequest(budgets=budgets, agent=agent)
             await remote.ask("countermand.admit_model", request, transaction.decisions)
@@ -210,7 +210,7 @@ def _digest_of(messages: Sequence[BaseMessage]) -> str:
 
 
 def _digest(value: object) -> str:
-    """For ordinary data, the same as the audit log's ``digest``; but much faster, and for whatever a model returns."""
+    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster."""
     try:
         text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=str)
     except (TypeError, ValueError, RecursionError) as error:

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """``Run``: the run of an outermost wrapped graph, which finds its saga, and pauses or ends it.
 
@@ -26,10 +27,10 @@ from countermand.agents.calls.langgraph_internals import (
 )
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Check, Finished, Terms, Transaction, logger
+from countermand.agents.calls.transaction import Check, Finished, Transaction, TransactionOptions, logger
 from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches
+from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
-from countermand.agents.graphs.keep_open import takes_while_pending
 from countermand.agents.graphs.model_calls import model_handlers
 from countermand.agents.graphs.tasks import GraphRun, TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
@@ -55,7 +56,7 @@ from countermand.saga.recovery.sagas import read_saga
 
 
 class Run:
-    """One ``invoke`` or ``stream``.
+    """One ``invoke`` or ``stream`` of an outermost wrapped graph.
 
     Attributes:
         input: The input to run the graph with.
@@ -64,23 +65,23 @@ class Run:
         repeated: If it repeats a request, the result of the first. The graph is then not run.
     """
 
-    def __init__(self, outer: CallScope, terms: Terms, start: Start, *, owns: bool) -> None:
+    def __init__(self, outer: CallScope, options: TransactionOptions, start: Start, *, owns: bool) -> None:
         self.transaction, self.input, self.owns, config = outer.transaction, start.input, owns, start.config
         # The session of a served run keeps track of its thread's sagas.
         served = self.transaction.served if owns else None
         # A dry run must not continue or settle the sagas of its thread.
-        self.thread = None if served or self.transaction.terms.dry_run else Thread.of(start.graph, config)
-        self.delivery = Delivery(self.transaction, self.thread, start, undoes=terms.on_fork == "undo")
+        self.thread = None if served or self.transaction.options.dry_run else Thread.of(start.graph, config)
+        self.delivery = Delivery(self.transaction, self.thread, start, undoes=options.on_fork == "undo")
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
-        self.watcher = TaskWatcher(outer, terms, self._root)
+        self.watcher = TaskWatcher(outer, options, self._root)
         if served:
             self.watcher.continues, served.cut_short = served.continues, self.watcher.cut_short
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
-        self._terms, self._handlers = terms, model_handlers(self.scope)
+        self._options, self._handlers = options, model_handlers(self.scope)
         self._recorder = self.transaction.recorder if owns else None
         if self._recorder is not None:
             self._recorder.begin(start.graph, start.input, config, start.context)
@@ -104,7 +105,7 @@ class Run:
 
     @contextmanager
     def handing_over(self) -> Generator[None]:
-        """Around a chunk that goes to the stream's reader. If the reader never returns, the saga's lease runs out."""
+        """Surround the yield of a chunk. If the stream's reader never asks for the next, the saga's lease runs out."""
         # A graph may have handled the error of a call, and would go on to call its model.
         self.transaction.check_open()
         self.transaction.remote.unattended_since = time.monotonic() if self.owns else None
@@ -138,16 +139,16 @@ class Run:
                 transaction, head, since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
             )
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
-        transaction.ledger.resumed_by.extend(self.delivery.resumed_by)
+        transaction.memo.resumed_by.extend(self.delivery.resumed_by)
         # The ids that the thread owns are in its messages.
         stamp = Stamp(
             saga=transaction.remote.id,
             run=self._root.name,
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
-            may_stay_open=transaction.terms.keep_open is not None,
+            may_stay_open=transaction.options.keep_open is not None,
             committed=tuple(dict.fromkeys((*before.committed, *fork.committed)))[-REMEMBERED:],
             unsettled=tuple({*before.unsettled, *(report.id for report, _ in fork.notices if is_unsettled(report))}),
-            finishes=transaction.ledger.finishes,
+            finishes=transaction.memo.finishes,
             since=since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self.delivery.resumed_by)[-REMEMBERED:],
@@ -160,8 +161,8 @@ class Run:
         if transaction.key is not None and transaction.earlier != SessionState():
             # Its saga was started before the thread was read.
             await transaction.remote.pause(Pause(seen=transaction.earlier))
-        if self._root.name in transaction.ledger.paused:
-            transaction.ledger.paused.remove(self._root.name)
+        if self._root.name in transaction.memo.paused:
+            transaction.memo.paused.remove(self._root.name)
 
     def _stamp_checkpoints(self, stamp: Stamp) -> None:
         # A notice may have moved the checkpoint that the run starts from.
@@ -172,8 +173,8 @@ class Run:
         }
 
     async def _leave_branches(self, thread: Thread, origin: Origin | None, caller: Caller) -> tuple[Fork, str]:
-        """End what the run leaves behind if it forks. Also returns the checkpoint after which other runs overlap."""
-        fork = Fork(self.transaction, origin, self._terms.on_fork == "undo")
+        """End the sagas that a fork leaves behind. Returns the fork, and the checkpoint after which runs overlap."""
+        fork = Fork(self.transaction, origin, self._options.on_fork == "undo")
         if thread.checkpoint_id and thread.start is None and fork.undoes:
             raise CountermandError(f"on_fork='undo' needs a checkpoint of the outermost graph: {thread.checkpoint_id}")
         newest = thread.start or ""
@@ -214,20 +215,20 @@ class Run:
             return None
         transaction.unfinished.discard(self)
         if self._paused:
-            transaction.ledger.paused.remove(root.name)
+            transaction.memo.paused.remove(root.name)
         pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
         if pauses and root.resumable:
             self._note_pause()
         elif pauses and transaction.remote.started:
-            why = "as a dry run" if transaction.terms.dry_run else "without a checkpointer"
+            why = "as a dry run" if transaction.options.dry_run else "without a checkpointer"
             transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
         if self.owns and is_failure(error):
             # The error is the cause anyway, and after a pivot the run may be resumed.
-            transaction.ledger.stopped_by_error(root.name, root.step)
+            transaction.memo.stopped_by_error(root.name, root.step)
         elif root.cut_short or is_failure(error):
-            transaction.ledger.set_failed(root.parent, root.name, failed=True)
+            transaction.memo.set_failed(root.parent, root.name, failed=True)
             if self.owns:
-                transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short
+                transaction.memo.decision.abort_reason = transaction.memo.decision.abort_reason or root.cut_short
         if error is None and not pauses and transaction.first is None:
             await self._before_commit(caller)
         return await self._finish(error, caller) if self.owns else None
@@ -249,13 +250,13 @@ class Run:
 
     async def _before_commit(self, caller: Caller) -> None:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
-        transaction, ledger, output = self.transaction, self.transaction.ledger, self.watcher.output
-        doomed = transaction.state.failure or transaction.remote.ended or ledger.decision.abort_reason
+        transaction, memo, output = self.transaction, self.transaction.memo, self.watcher.output
+        doomed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
         # A check would look for effects that a dry run has not had.
-        checked = ledger.effects() and not transaction.terms.dry_run
+        checked = memo.effects() and not transaction.options.dry_run
         try:
-            if self._terms.check and checked and not (doomed or transaction.next_deadline()):
-                await _check(self._terms.check, output, transaction, caller)
+            if self._options.check and checked and not (doomed or transaction.next_deadline()):
+                await _check(self._options.check, output, transaction, caller)
             if self.owns:
                 await self.delivery.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
@@ -264,10 +265,10 @@ class Run:
     def _note_pause(self) -> None:
         self._paused = True
         self.transaction.unfinished.discard(self)
-        self.transaction.ledger.paused.append(self._root.name)
+        self.transaction.memo.paused.append(self._root.name)
 
     async def _follow(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
-        """Continue the run that has written a checkpoint, or end it. Returns what the thread has yet to learn."""
+        """Continue the run that has written the thread's checkpoint, or end its saga. Returns the updated stamp."""
         transaction, stamp = self.transaction, origin.stamp
         if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
             waits = await awaits_provider(transaction, await thread.state(caller), stamp)
@@ -280,11 +281,11 @@ class Run:
                 self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
         elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
             stamp = await self._continue(origin)
-            transaction.ledger.abandon_after(stamp.run, origin.step)
+            transaction.memo.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
-            if stamp.run in transaction.ledger.paused:
-                transaction.ledger.paused.remove(stamp.run)
-                transaction.ledger.set_failed((), stamp.run, failed=True)
+            if stamp.run in transaction.memo.paused:
+                transaction.memo.paused.remove(stamp.run)
+                transaction.memo.set_failed((), stamp.run, failed=True)
         else:
             undone, stamp = await settle(transaction, stamp)
             for report in undone:
@@ -300,16 +301,16 @@ class Run:
         if stamp.saga != transaction.remote.id:
             stamp = await resume(transaction, origin)
         if getattr(self.input, "resume", None) is None:
-            drop_unanswered(transaction.ledger)
+            drop_unanswered(transaction.memo)
         return stamp
 
 
 async def _check(check: Check, state: object, transaction: Transaction, caller: Caller) -> None:
     """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
-    remote, decision = transaction.remote, transaction.ledger.decision
+    remote, decision = transaction.remote, transaction.memo.decision
     seconds = remote.start.lease.total_seconds()
     report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
-    if finishes := transaction.ledger.finishes:
+    if finishes := transaction.memo.finishes:
         earlier = (await read_saga(await transaction.engine.client(), finishes)).as_report()
         report = report.model_copy(update={"steps": (*earlier.steps, *report.steps)})
 

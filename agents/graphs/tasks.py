@@ -16,19 +16,17 @@ from typing_extensions import override
 
 from countermand.agents.calls.approvals import Questions
 from countermand.agents.calls.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
-from countermand.agents.calls.ledger import CALLED, DETACHED, HANDLER, Level, Position
+from countermand.agents.calls.memo import CALLED, DETACHED, HANDLER, Level, Position
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.step import Task
-from countermand.agents.calls.transaction import Terms
-from countermand.agents.graphs.keep_open import KeepOpenMiddleware
+from countermand.agents.calls.transaction import TransactionOptions
+from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, undo_to
 from countermand.agents.graphs.model_calls import answer_in, has_effect
-from countermand.agents.graphs.undo_to import undo_to
-from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, finish_of
+from countermand.agents.models.answers import FINISH_DESCRIPTIONS, finish_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.tools.langchain import catalog
-from countermand.tools.langchain.invocation import error_in, message_in
-from countermand.tools.langchain.saga_tool import DECLARED, current_scope
+from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph with ``on_refusal="continue"`` marks its tasks."""
@@ -82,7 +80,7 @@ class _Execution:
 
 
 class TaskWatcher(GraphCallbackHandler):
-    """Gives each task its position, and tells the ledger which code has failed or runs again.
+    """Gives each task its position, and tells the memo which code has failed or runs again.
 
     Attributes:
         countermand_scope: The scope of the run's calls.
@@ -96,13 +94,13 @@ class TaskWatcher(GraphCallbackHandler):
     raise_error = True
     ignore_chat_model = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
-    def __init__(self, outer: CallScope, terms: Terms, root: GraphRun) -> None:
+    def __init__(self, outer: CallScope, options: TransactionOptions, root: GraphRun) -> None:
         self._tasks: dict[str, Task] = {}
-        self.countermand_scope, self.root = outer.nested(terms, self._tasks), root
+        self.countermand_scope, self.root = outer.nested(options, self._tasks), root
         self.output: object = None
         self.continues = False
         self.renumbered: tuple[int, int] | None = None
-        self._transaction, self._ledger = outer.transaction, outer.transaction.ledger
+        self._transaction, self._memo = outer.transaction, outer.transaction.memo
         self._graphs: dict[UUID | None, GraphRun] = {}
         self._executions: dict[str, _Execution] = {}
         self._within: dict[UUID | None, _Execution | None] = {}
@@ -111,7 +109,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     def cut_short(self) -> str:
         """Why an agent that is still running has stopped before it was done; empty if none has."""
-        running = self._ledger.running_graphs
+        running = self._memo.running_graphs
         graphs = [graph for graph in [*self._graphs.values()] if (graph.parent, graph.name) in running]
         return next((graph.cut_short for graph in (self.root, *graphs) if graph.cut_short), "")
 
@@ -218,9 +216,9 @@ class TaskWatcher(GraphCallbackHandler):
     def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
         if not ((answer := answer_in(response)) and (execution := self._within.get(parent_run_id))):
             return
-        if self._ledger.entries and not self._transaction.remote.started:
+        if self._memo.entries and not self._transaction.remote.started:
             # A pause would start the saga, to keep the refusals. Only within a task can its principal be read.
-            self._transaction.apply_terms()
+            self._transaction.apply_options()
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
         for name in filter(has_effect, (call["name"] or "" for call in answer.invalid_tool_calls)):
             (current_scope() or self.countermand_scope).note_invalid(name, None)
@@ -244,25 +242,25 @@ class TaskWatcher(GraphCallbackHandler):
             graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
         if self.renumbered is not None:
             (after, at_most), self.renumbered = self.renumbered, None
-            self._ledger.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+            self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         earlier = self._executions.get(task_id)
-        self._ledger.task_started(position, retried=earlier is not None)
+        self._memo.task_started(position, retried=earlier is not None)
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
         if self.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
-        questions = Questions(self._ledger, task_id) if graph.resumable else None
+        questions = Questions(self._memo, task_id) if graph.resumable else None
         self._tasks[task_id] = task = Task(position, questions, _only_call(inputs), graph.messages)
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
         self._executions[task_id] = _Execution(task, graph, node, run_id, first)
         return self._executions[task_id]
 
     def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
-        """A subgraph shows itself only by its first task."""
+        """Register a subgraph when its first task starts, since no callback announces a subgraph."""
         outer = cast("_Execution", self._within[run_id])
         if (number := subgraph_number(task_id)) is None:
-            if self._transaction.terms.dry_run:
+            if self._transaction.options.dry_run:
                 error = CountermandError(
                     "a dry run can't run a graph with a thread of its own, which would remember it"
                 )
@@ -275,19 +273,19 @@ class TaskWatcher(GraphCallbackHandler):
         position = outer.task.position
         graph = self._graphs[run_id] = GraphRun(position, name, outer.graph.resumable and number is not None)
         outer.task.show_messages(self._transaction)
-        outer.task.on_failure.append((run_id, partial(self._ledger.set_failed, position, name, failed=True)))
-        self._ledger.set_failed(position, name, failed=False)
-        self._ledger.running_graphs.add((position, name))
+        outer.task.on_failure.append((run_id, partial(self._memo.set_failed, position, name, failed=True)))
+        self._memo.set_failed(position, name, failed=False)
+        self._memo.running_graphs.add((position, name))
         return graph
 
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
         if outer is not None:
             # Unless the outer graph's own model answers afterwards, nobody has seen that the work is unfinished.
             outer.graph.cut_short = outer.graph.cut_short or graph.cut_short
-            self._ledger.running_graphs.discard((graph.parent, graph.name))
+            self._memo.running_graphs.discard((graph.parent, graph.name))
             # The interrupt of a graph with its own thread does not pause the graph around it.
             if graph.cut_short or is_failure(error) or (graph.stopped and graph.name.startswith(DETACHED)):
-                self._ledger.set_failed(graph.parent, graph.name, failed=True)
+                self._memo.set_failed(graph.parent, graph.name, failed=True)
 
     def _read_messages(self, graph: GraphRun, state: object, step: int) -> None:
         """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
@@ -306,7 +304,7 @@ class TaskWatcher(GraphCallbackHandler):
             answer = by_id.get(call["id"] or "")
             # The answers that new input brings along are those of earlier sagas.
             if answer and self._unanswered.get(call["id"], self.continues) and has_effect(call["name"]):
-                self._ledger.add_blocked(
+                self._memo.add_blocked(
                     (*graph.parent, Level(graph.name, step - 1, "blocked")),
                     call["name"],
                     to_jsonable_python(call["args"], fallback=str),
@@ -317,7 +315,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._unanswered[call["id"]] = answer is None
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
-        """A run that was interrupted before its first step has left no notes, but its messages name its tools."""
+        """Note the undeclared tools in the messages of a run that was interrupted before its first step."""
         known = catalog.names() | {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
         for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
             if isinstance(message, ToolMessage) and message.name and message.name not in known:
@@ -328,7 +326,7 @@ class TaskWatcher(GraphCallbackHandler):
         if (execution := self._within.get(run_id)) is None:
             return
         if execution.run_id == run_id:
-            self._ledger.task_failed(execution.task.position)
+            self._memo.task_failed(execution.task.position)
         for inner, release in () if execution.run_id == run_id else execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()
@@ -338,7 +336,7 @@ class TaskWatcher(GraphCallbackHandler):
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """Whether an error ends the code that it leaves, unlike an interrupt or a jump to a parent graph."""
+    """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
     return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)
 
 

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false
 """Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
 
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from langgraph.types import StateSnapshot
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph
-from countermand.agents.calls.ledger import Ledger
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.step import is_for_pending
@@ -43,7 +44,7 @@ from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.residuals import awaits_decision
 from countermand.saga.recovery.revoke import revoked_among
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
-from countermand.tools.langchain.invocation import error_in
+from countermand.tools.langchain.saga_tool import error_in
 
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
@@ -61,7 +62,9 @@ REMEMBERED = 50
 
 
 class Stamp(Frozen):
-    """A checkpoint's saga, which exists only if it had a step; its run; and what the thread's earlier sagas did.
+    """What each checkpoint's metadata says about sagas: its own saga and run, and the thread's earlier sagas.
+
+    The saga has a workflow only if its run had a step.
 
     Attributes:
         unsettled: The sagas that are still being undone, or wait for a person.
@@ -97,7 +100,7 @@ def _parsed(stamp: str) -> Stamp:
 
 @dataclass(frozen=True)
 class Origin:
-    """The last checkpoint that a run has written, and the number of ``edits`` (updates and forks) since.
+    """Where a run starts: the last checkpoint that a run has written, and the ``edits`` (updates and forks) since.
 
     ``is_unfinished``: a task of that run has failed, or was interrupted.
     """
@@ -141,13 +144,13 @@ class Thread:
 
     @property
     def config(self) -> RunnableConfig:
-        """The address of its checkpoint."""
+        """The config that identifies the thread's checkpoint."""
         checkpoint = {"checkpoint_id": self.checkpoint_id} if self.checkpoint_id else {}
         return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **checkpoint}}
 
     @property
     def saver(self) -> "BaseCheckpointSaver[Any]":
-        """Its checkpointer."""
+        """The thread's checkpointer."""
         return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
 
     def read_only(self) -> dict[str, object]:
@@ -178,7 +181,7 @@ class Thread:
         return None
 
     async def state(self, caller: Caller) -> StateSnapshot:
-        """The state at its checkpoint."""
+        """Read the thread's state at its checkpoint."""
         return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
 
     async def tell(self, report: SagaReport, notice: str, caller: Caller, *, run_id: object) -> bool:
@@ -190,7 +193,7 @@ class Thread:
         return bool(added)
 
     async def messages(self, caller: Caller) -> list[Any]:
-        """The ``messages`` of its state."""
+        """Read the ``messages`` of the thread's state."""
         return [*(await self.state(caller)).values.get("messages", ())]
 
     async def is_answered_by(self, given: object, caller: Caller) -> bool:
@@ -224,7 +227,7 @@ class Thread:
         self.checkpoint_id = self.checkpoint_id and at.get("configurable", {})["checkpoint_id"]
 
     async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> Sequence[object]:
-        """An update of ``messages`` for a run that continues, with notices before the turn that it is in."""
+        """Return an update of ``messages`` that inserts notices before the turn which a resumed run continues."""
         channel = cast("Any", self.graph.channels.get("messages"))
         if channel is None:
             return []
@@ -255,7 +258,7 @@ async def awaits_provider(transaction: Transaction, state: StateSnapshot, stamp:
 async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
     """Whether a transaction could continue the saga of a checkpoint."""
     if stamp.saga == transaction.remote.id or transaction.remote.started:
-        return stamp.run in transaction.ledger.paused
+        return stamp.run in transaction.memo.paused
     progress = await transaction.saga(stamp.saga).progress()
     return progress is not None and progress.ended is None
 
@@ -268,7 +271,10 @@ async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
 
 
 async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaReport], Stamp]:
-    """Before new input: the rollbacks and revocations that the thread has to learn of, and which may follow."""
+    """Prepare a thread for new input: end its last saga, unless that waits for a message.
+
+    Returns the rollbacks and revocations that the thread has to learn of, and its updated stamp.
+    """
     last, client = await _continue_or_end(transaction, stamp), await transaction.engine.client()
     undone = [last] if last and last.state is not SagaState.COMMITTED else []
     committed, unsettled = [*stamp.committed, *([last.id] if last and last.steps and not undone else [])], list[str]()
@@ -319,7 +325,7 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
         CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
     """
     stamp, client = origin.stamp, await transaction.engine.client()
-    if transaction.remote.started and (transaction.ledger.entries or not await is_over(transaction, stamp)):
+    if transaction.remote.started and (transaction.memo.entries or not await is_over(transaction, stamp)):
         raise CountermandError(
             "a run that is resumed continues its own saga: resume it before the block's first effect, and without a key"
         )
@@ -349,7 +355,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
     if report.state is SagaState.COMMITTED:
         transaction.earlier = transaction.earlier.merged(ended.session)
-        transaction.ledger.load(progress, committed_in=stamp.saga)
+        transaction.memo.load(progress, committed_in=stamp.saga)
         if stamp.finishes:
             # Its process may have died between the two commits.
             await transaction.saga(stamp.finishes).finish_by(stamp.saga)
@@ -360,7 +366,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         if await rest.progress() is not None:
             return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
         transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
-        transaction.ledger.load(progress, finishes=stamp.saga)
+        transaction.memo.load(progress, finishes=stamp.saga)
         transaction.continue_for(progress.principal)
         return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})
     if stamp.finishes:
@@ -378,26 +384,26 @@ def _within(origin: Origin, **sagas: str) -> Origin:
 
 
 def _has_made_all(progress: Progress) -> bool:
-    """Whether each call that a run takes for done has had its effect. A queued one may have failed, or be dropped."""
-    ledger = Ledger.of(progress)
-    return not ledger.finishes and all(e.identity in progress.done or e.committed_in for e in ledger.effects())
+    """Whether each call that the run counts as done has had its effect; a queued one may have been dropped."""
+    memo = CallMemo.of(progress)
+    return not memo.finishes and all(e.identity in progress.done or e.committed_in for e in memo.effects())
 
 
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
     transaction.remote, remote.started = remote, True
-    transaction.ledger.load(progress)
+    transaction.memo.load(progress)
     if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
         await remote.hold()
     transaction.continue_for(progress.principal)
 
 
 def _precedes_calls(origin: Origin, progress: Progress) -> bool:
-    """Whether a run can start over from a checkpoint: it knows nothing of a saga of which nothing remains."""
+    """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
     # A checkpoint also holds the results of the next superstep's finished tasks.
     later = (
         entry.position
         and entry.position[0].graph == origin.stamp.run
         and entry.position[0].step > origin.step + 1 + origin.edits
-        for entry in Ledger.of(progress).entries
+        for entry in CallMemo.of(progress).entries
     )
     return progress.ended is not None and progress.ended.report.state is SagaState.COMPENSATED and all(later)

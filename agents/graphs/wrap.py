@@ -1,19 +1,22 @@
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """``wrap``: a graph of the same class, each of whose runs is a saga.
 
 Every way to run a graph leads through ``stream`` or ``astream``. So a subclass overrides these two, which are the sync
 and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
 """
 
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar, cast
 
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
-from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.cache.base import BaseCache, FullKey, Namespace
+from langgraph.pregel import Pregel
 from langgraph.types import GraphOutput, Interrupt
+from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller
 from countermand.agents.calls.langgraph_internals import (
@@ -24,11 +27,11 @@ from countermand.agents.calls.langgraph_internals import (
     configured,
     with_inherited,
 )
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages
 from countermand.agents.calls.scope import CallScope, task_ids
-from countermand.agents.calls.transaction import Finished, Terms, Transaction
+from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
 from countermand.agents.graphs.deliveries import KeptResults, Result, Start
-from countermand.agents.graphs.node_cache import CacheWithoutSteps
 from countermand.agents.graphs.run import Run
 from countermand.agents.graphs.tasks import MAY_CONTINUE
 from countermand.agents.graphs.threads import WRITER, Thread
@@ -43,14 +46,16 @@ OnRollback = Literal["raise", "return"]
 _REPEAT = "countermand_repeat"
 """The name of the node from which a stream has the result of a repeated request."""
 
+_Pairs = Mapping[FullKey, tuple[object, int | None]]
+
 
 @dataclass(frozen=True)
 class Wrapping:
     """The arguments of ``wrap``. ``begin`` begins a transaction of the ``application``."""
 
     application: object
-    begin: Callable[[Terms], Transaction]
-    terms: Terms
+    begin: Callable[[TransactionOptions], Transaction]
+    options: TransactionOptions
     on_rollback: OnRollback
 
 
@@ -61,7 +66,7 @@ class RunResult(dict[str, Any]):
 
 
 def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
-    """See ``Countermand.wrap``."""
+    """Return a copy of the graph whose runs are sagas. ``Countermand.wrap`` describes the options."""
     if not isinstance(cast("object", graph), Pregel):
         raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {type(graph).__name__}: call compile()")
     if wrapping_of(graph):
@@ -83,12 +88,12 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
 
 
 def wrapping_of(graph: object) -> Wrapping | None:
-    """None unless the graph is wrapped."""
+    """Return the arguments with which a graph was wrapped, or None if it is not wrapped."""
     return graph._wrapping if isinstance(graph, _Wrapped) else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 class _Wrapped:
-    """Precedes a graph's own class. ``invoke`` is overridden only to attach the report, and lends ``stream`` a list."""
+    """The mixin that makes a graph's runs sagas. ``invoke`` is overridden only to attach the report to the result."""
 
     _wrapping: Wrapping
     countermand_results: KeptResults
@@ -132,7 +137,7 @@ class _Stream:
         self._opened_in = _open(current_scope(config))
 
     def chunks(self, original: Callable[..., Generator[object]]) -> Generator[object]:
-        """The sync edge."""
+        """Run the graph as a saga, and yield the chunks of ``stream``."""
         if (run := self._begin()) is None:
             yield from original(self._input, self._config, **self._options)
             return
@@ -159,7 +164,7 @@ class _Stream:
         yield from self._conclude(run, ending.outcome.result(), error)
 
     async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
-        """The async edge."""
+        """Run the graph as a saga, and yield the chunks of ``astream``."""
         if (run := self._begin()) is None:
             async with aclosing(original(self._input, self._config, **self._options)) as chunks:
                 async for chunk in chunks:
@@ -193,29 +198,32 @@ class _Stream:
             yield chunk
 
     def _begin(self) -> Run | None:
-        """The run; None within another graph, whose run is a saga already, or else lets no declared tool run."""
-        outer, terms = self._opened_in or _open(current_scope(self._config)), self._wrapping.terms
+        """Create the run, or return None for a graph within another graph.
+
+        Such a graph joins the saga of the outer one. If that is not wrapped, no declared tool can run.
+        """
+        outer, options = self._opened_in or _open(current_scope(self._config)), self._wrapping.options
         self._config = with_inherited(self._graph, self._config)
-        terms = replace(terms, dry_run=True) if configured(self._graph, self._config, "dry_run") else terms
+        options = replace(options, dry_run=True) if configured(self._graph, self._config, "dry_run") else options
         if task_ids(self._config):
-            if outer is not None and terms.check:
+            if outer is not None and options.check:
                 outer.transaction.fail(error := ValueError("check= is for the outermost graph, whose end commits"))
                 raise error
             if outer is not None:
-                self._config = self._with_scope(self._config, outer.nested(terms))
+                self._config = self._with_scope(self._config, outer.nested(options))
             return None
-        owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
+        owns, outer = outer is None, outer or CallScope(self._wrapping.begin(options), options)
         if owns and "custom" in self._modes:
             outer.transaction.shown_undos = set()
         if (
-            outer.transaction.terms.dry_run
+            outer.transaction.options.dry_run
             and not (owns and outer.transaction.served)
             and (thread := Thread.of(self._graph, self._config))
         ):
             self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
         context, results = self._options.get("context"), cast("_Wrapped", self._graph).countermand_results
         start = Start(self._graph, self._input, self._config, context, self._output_keys, results)
-        return Run(outer, terms, start, owns=owns)
+        return Run(outer, options, start, owns=owns)
 
     def _repeated(self, first: Result) -> Generator[object]:
         """The chunks that give a repeated request the result of the first."""
@@ -242,12 +250,12 @@ class _Stream:
         settings = config.get("configurable") or {}
         # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
         cache = settings.get(CACHE) or self._graph.cache
-        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction.ledger)}
+        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction.memo)}
         metadata = {**(config.get("metadata") or {}), **({MAY_CONTINUE: True} if scope.may_continue else {})}
         return config | {"configurable": settings | added, "metadata": metadata}
 
     def _conclude(self, run: Run, finished: Finished | None, error: Exception | None) -> Iterator[object]:
-        """Raise what the run has to raise, or yield the chunks that end a rollback."""
+        """Raise the error with which the run ends, or yield the chunks that report its rollback."""
         self._ended += [finished] if finished else []
         if finished is None or finished.report is None or not finished.notice:
             if failure := error or (finished and finished.failure):
@@ -318,3 +326,50 @@ def _with_report(result: object, ended: list[Finished]) -> object:
     state = RunResult(result)
     state.report = ended[0].report
     return state
+
+
+class CacheWithoutSteps(BaseCache[object]):
+    """A graph's cache during one run, which stores nothing for a node that has made a step.
+
+    A cache hit would give a run a booking that was undone, or that belongs to another run.
+    """
+
+    def __init__(self, cache: BaseCache[object], memo: CallMemo) -> None:
+        super().__init__(serde=cache.serde)
+        self._cache, self._memo = cache, memo
+
+    @override
+    def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
+        return self._cache.get(keys)
+
+    @override
+    async def aget(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
+        return await self._cache.aget(keys)
+
+    @override
+    def set(self, pairs: _Pairs) -> None:
+        self._cache.set(self._without_steps(pairs))
+
+    @override
+    async def aset(self, pairs: _Pairs) -> None:
+        await self._cache.aset(self._without_steps(pairs))
+
+    @override
+    def clear(self, namespaces: Sequence[Namespace] | None = None) -> None:
+        self._cache.clear(namespaces)
+
+    @override
+    async def aclear(self, namespaces: Sequence[Namespace] | None = None) -> None:
+        await self._cache.aclear(namespaces)
+
+    def _without_steps(self, pairs: _Pairs) -> _Pairs:
+        return {key: value for key, value in pairs.items() if not self._made_steps(key[0])}
+
+    def _made_steps(self, namespace: Namespace) -> bool:
+        paths = [level.path for entry in self._memo.entries for level in entry.position]
+        match namespace:
+            case (_, _, node):
+                return any(path.startswith(f"{node}[") for path in paths)
+            case _:
+                # The functional API does not name its task here.
+                return bool(paths)

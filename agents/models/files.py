@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 
 from countermand._private_files import make_private_folder
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 
 MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
 """The variable for a folder whose scripts and cassettes every workflow may use, without recording."""
@@ -35,7 +35,7 @@ def uses_file(name: str) -> bool:
 
 
 def script_version(name: str) -> int:
-    """When a model's script was last edited, so that a running worker reads it again; 0 for other models."""
+    """Return when a model's script was last edited, so that a worker reads it again; 0 for other models."""
     kind, _, path = name.partition(":")
     return Path(path).stat().st_mtime_ns if kind == "script" and Path(path).is_file() else 0
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
-from countermand._extras import install_command
+from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import cassette_options
 from countermand.agents.team.packs import Models

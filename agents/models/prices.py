@@ -11,7 +11,7 @@ import yaml
 from langchain_core.messages import AIMessage
 from pydantic import Field, TypeAdapter
 
-from countermand._extras import ExtraMissing
+from countermand._imports import ExtraMissing
 from countermand._input_files import reading_file
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen

@@ -146,7 +146,7 @@ class _References:
 
 
 def _key(field: str, value: str | int) -> tuple[str, str | int]:
-    """A number is the same id only under the same name: it may also be a quantity, or a row of another table."""
+    """Return the key by which an id is matched. A number includes its field's name, since it may be a quantity."""
     return (kind_of(field) or field) if str(value).isdecimal() else "", value
 
 

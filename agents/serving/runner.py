@@ -1,10 +1,10 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 """One run of a served graph, as the client of its turn's saga. A turn has a further run after each wait or loss."""
 
 import asyncio
 import contextvars
+import json
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -17,30 +17,33 @@ from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
-from langgraph.types import Interrupt
+from langgraph.types import Command, Interrupt
+from pydantic import JsonValue
+from pydantic_core import to_jsonable_python
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Finished, Served, Terms, Transaction
+from countermand.agents.calls.transaction import Finished, Served, Transaction, TransactionOptions
 from countermand.agents.context.attachments import AttachmentReader, user_message
-from countermand.agents.context.history import Compaction, drop_oldest_turns
-from countermand.agents.context.messages import provider_messages
-from countermand.agents.context.reader import ContextReader
-from countermand.agents.context.step_feed import TEXT
+from countermand.agents.context.messages import Compaction, drop_oldest_turns, provider_messages
+from countermand.agents.context.session_cache import TEXT, ContextReader
 from countermand.agents.graphs.wrap import Wrapping
-from countermand.agents.serving.interrupts import resumption, waits_of
 from countermand.agents.serving.state import ChatGraph, added_messages, compaction_of, context_for, shown_values
-from countermand.agents.serving.thread import TURN, RunSaver, last_checkpoint
-from countermand.agents.serving.write_ahead import WriteAhead
-from countermand.agents.turn.request import ThreadState
-from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.turn.messages import ThreadState
+from countermand.agents.turn.workflow import INTERRUPT, GraphTurn, Question, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
+from countermand.saga.audit.entries import digest
+from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ijson import well_formed
+from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.values import well_formed
+from countermand.tools.langchain import catalog
 
 
 @dataclass(frozen=True)
@@ -170,7 +173,7 @@ class Run(ABC):
         return any(each.activity_id == self._activity_id for each in pending)
 
     def _is_given_up(self) -> bool:
-        """After a cancel: whether it comes from a timeout or from the worker's exit, and not from the saga."""
+        """Whether a cancel came from a timeout or from the worker's exit, and not from the saga."""
         reason = activity.cancellation_details()
         self._served.is_lost |= not (reason and reason.cancel_requested)
         return self._served.is_lost
@@ -197,7 +200,7 @@ class GraphRunner:
         return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
 
     async def run(self, given: RunInput) -> RunOutput:
-        """See ``Run.run``."""
+        """Run a served graph for a turn, until it ends or has to wait."""
         return await _WrappedRun(self, given).run()
 
 
@@ -216,15 +219,15 @@ class _Drain(RunControl):
 
 class _WrappedRun(Run):
     def __init__(self, runner: GraphRunner, given: RunInput) -> None:
-        turn, terms = given.turn, runner.wrapping.terms
+        turn, options = given.turn, runner.wrapping.options
         # A check that has let the saga commit must not be repeated.
-        check = None if given.has_committed else terms.check
-        terms = replace(terms, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
-        super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(terms))
+        check = None if given.has_committed else options.check
+        options = replace(options, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
+        super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(options))
         self._runner = runner
-        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=self._begin)
+        self._wrapping = replace(runner.wrapping, options=options, on_rollback="raise", begin=self._begin)
 
-    def _begin(self, _terms: Terms) -> Transaction:
+    def _begin(self, _options: TransactionOptions) -> Transaction:
         return self._transaction
 
     @override
@@ -237,8 +240,8 @@ class _WrappedRun(Run):
         if self._served.continues and self._runner.has_breakpoints and not (given.has_waited or given.has_committed):
             return RunOutput(waits=waits_of([]))
         if given.client > 1:
-            transaction.ledger.load(await self._saga.query(GraphTurn.progress))
-            transaction.ledger.paused.clear()
+            transaction.memo.load(await self._saga.query(GraphTurn.progress))
+            transaction.memo.paused.clear()
         streaming = self._stream(
             graph,
             first,
@@ -266,3 +269,45 @@ class _WrappedRun(Run):
         # A graph that interrupts itself has chosen to repeat that node.
         await asyncio.to_thread(self._ahead.task_saved if waits.questions else self._ahead.may_write)
         return RunOutput(waits=waits, seen=transaction.reads.state())
+
+
+# What an interrupted run waits for: calls of its saga, or people's answers to the graph's own interrupts.
+
+
+def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
+    """What has to happen before a run can continue. A breakpoint has no interrupts."""
+    approvals: list[str] = []
+    pending: list[PendingStep] = []
+    questions = {} if interrupts else {"breakpoint": _question("The graph has reached a breakpoint. Continue?")}
+    for interrupt in interrupts:
+        match value := to_jsonable_python(interrupt.value, fallback=str):
+            case {"countermand_approval": str(approval)}:
+                approvals.append(approval)
+            case {"pending": {"key": str(), "step_no": int()}}:
+                pending.append(PendingStep.model_validate(value["pending"]))
+            case {"action_requests": _, "review_configs": _}:
+                actions = value["action_requests"]
+                questions[_key(interrupt)] = tuple(_about(action["name"], action["args"]) for action in actions)
+            case _:
+                questions[_key(interrupt)] = _question(value)
+    return Waits(approvals=tuple(approvals), pending=tuple(pending), questions=questions)
+
+
+def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
+    """The input that answers a thread's interrupts. A lost run may have used an answer, and asked something else."""
+    resume = {interrupt.id: answers[key] for interrupt in interrupts if (key := _key(interrupt)) in answers}
+    return Command(resume=resume) if resume else None
+
+
+def _key(interrupt: Interrupt) -> str:
+    return digest([interrupt.id, json.dumps(to_jsonable_python(interrupt.value, fallback=str), sort_keys=True)])
+
+
+def _question(value: JsonValue) -> tuple[Question, ...]:
+    return (_about(INTERRUPT, {"question": value}),)
+
+
+def _about(name: str, args: JsonObject) -> Question:
+    declared, options = catalog.tools().get(name), {"name": name, "effect": "compensable"}
+    tool = describe(declared) if declared else DescribedTool(options={**options}, functions=("undo",), undo="unknown")
+    return Question(tool=tool, args=args)

@@ -1,4 +1,3 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 """A team as a ``create_agent`` graph. Its agents share one thread, and a handoff changes prompt, tools and model."""
 
 import asyncio
@@ -18,26 +17,21 @@ from langgraph.types import Command
 from pydantic import BaseModel
 from typing_extensions import override
 
-from countermand.agents.context.history import MAX_CONVERSATION_BYTES
-from countermand.agents.context.messages import Notice, as_notice, provider_messages
+from countermand.agents.context.messages import MAX_CONVERSATION_BYTES, Notice, as_notice, provider_messages
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
+from countermand.agents.models.answers import FINISH_DESCRIPTIONS, Finish, InvalidCall
 from countermand.agents.models.failures import is_overflow, is_temporary, retry_after
-from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
-from countermand.agents.models.normalize import InvalidCall
-from countermand.agents.models.offline import OfflineModel
 from countermand.agents.models.requests import ModelRequests, OnText
-from countermand.agents.models.scripted import ScriptedModel
+from countermand.agents.models.scripted import OfflineModel, ScriptedModel
 from countermand.agents.serving.state import ChatGraph
-from countermand.agents.team.builtin_tools import tool_schemas
-from countermand.agents.team.definition import CONFIRMED, REMINDER, STAYS_OPEN
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.team.definition import CONFIRMED, REMINDER, STAYS_OPEN, tool_schemas
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.team_turn import Calls, Results
 from countermand.agents.turn.workflow import COMMITTED_BEFORE
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.reports import Cause, CauseKind
-from countermand.saga.model.scope import bound
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.model.wording import as_one_line
 
 _FULL, _KEPT = 0.75, 0.2
@@ -172,16 +166,16 @@ class _Asking(AgentMiddleware[Any, Any, Any]):
         await asyncio.sleep(context.pause)
         context.pause = 0
         try:
-            thought = await context.asking.ask(progress.agent, prompt, tools, context.on_text)
+            normalized = await context.asking.ask(progress.agent, prompt, tools, context.on_text)
         except Exception as error:
             if is_temporary(error):
                 # A retry would repeat the words that the user has seen.
                 context.on_text, context.pause = None, retry_after(error)
             raise
-        message = thought.message
-        if progress.is_committed and thought.finish is not Finish.COMPLETE and not message.tool_calls:
+        message = normalized.message
+        if progress.is_committed and normalized.finish is not Finish.COMPLETE and not message.tool_calls:
             message = AIMessage(f"{message.text} {COMMITTED_BEFORE}")
-        answered = {"asked": progress.asked + 1, "invalid": thought.invalid, "finish": thought.finish}
+        answered = {"asked": progress.asked + 1, "invalid": normalized.invalid, "finish": normalized.finish}
         update = {"progress": progress.model_copy(update=answered).model_dump(mode="json")}
         return ExtendedModelResponse(ModelResponse([message]), Command(update=update))
 
@@ -214,19 +208,19 @@ def _summaries(model: ModelRequests, instructions: str, tools: list[Any]) -> Led
 
 
 async def _summary_of(transcript: str, model: ModelRequests) -> str:
-    """It is asked for like an answer, with the model's fallbacks and its limit on silence."""
+    """Ask the model to summarize a transcript, with the same fallbacks and timeout as for an answer."""
     # Scripts and recordings have no answer to this request.
     if len(transcript) <= _SHORT or isinstance(model.candidates[0].chat, OfflineModel):
         return transcript[:_SHORT]
     try:
-        thought = await model.ask("", [HumanMessage(_SUMMARY.format(messages=transcript))], [], None)
+        normalized = await model.ask("", [HumanMessage(_SUMMARY.format(messages=transcript))], [], None)
     except Exception as error:
         if not is_overflow(error):
             raise
         halves = transcript[: len(transcript) // 2], transcript[len(transcript) // 2 :]
         return "\n".join([await _summary_of(half, model) for half in halves])
     # Without an answer, the transcript's beginning is kept, which has the previous summary.
-    return thought.message.text if thought.finish in {Finish.COMPLETE, Finish.CUT} else transcript[:_SHORT]
+    return normalized.message.text if normalized.finish in {Finish.COMPLETE, Finish.CUT} else transcript[:_SHORT]
 
 
 def _needs_reminder(progress: _Progress) -> bool:

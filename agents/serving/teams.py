@@ -1,4 +1,3 @@
-# pyright: reportMissingTypeStubs=false
 """Runs the turns of teams on any worker with ``CountermandPlugin``. Their tools are that worker's activities."""
 
 import asyncio
@@ -17,16 +16,14 @@ from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from typing_extensions import override
 
-from countermand.agents.calls.activities import ToolActivities
-from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.engine import Engine, ToolActivities
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Terms, Transaction
-from countermand.agents.context.history import find_instructions
+from countermand.agents.calls.transaction import Transaction, TransactionOptions
+from countermand.agents.context.messages import find_instructions
 from countermand.agents.graphs.model_calls import model_handlers
-from countermand.agents.models.fallbacks import candidates_of
 from countermand.agents.models.files import check_model_files, script_version
 from countermand.agents.models.prices import Prices
-from countermand.agents.models.requests import ModelRequests
+from countermand.agents.models.requests import ModelRequests, candidates_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.serving.runner import Run, Threads
 from countermand.agents.serving.state import ChatGraph
@@ -34,15 +31,15 @@ from countermand.agents.serving.team_graph import TeamContext, team_graph
 from countermand.agents.team.packs import Pack
 from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results
 from countermand.agents.turn.workflow import RunInput, RunOutput, Waits
+from countermand.cache.connection import SharedRate
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.rate import SharedRate
 from countermand.saga.driven.messages import EndRequest, ModelRequest, Reply
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable, ToolMissing
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
-from countermand.saga.policy.model_budgets import ModelBudgets
+from countermand.saga.model.usage import ModelBudgets
 from countermand.tools.langchain.saga_tool import SCOPE
 
 _LONGEST_WAIT = 5.0
@@ -68,7 +65,7 @@ class TeamRunner:
         self._models = LRUCache[tuple[str, int], ModelRequests](maxsize=8)
 
     async def run(self, given: RunInput) -> RunOutput:
-        """See ``Run.run``."""
+        """Run a team for a turn, until it ends or has to wait."""
         return await _TeamRun(self, given).run()
 
     async def model(self, name: str) -> ModelRequests:
@@ -106,8 +103,8 @@ class _TeamRun(Run):
     rebuilds_thread = True
 
     def __init__(self, runner: TeamRunner, given: RunInput) -> None:
-        terms, unused = Terms(dry_run=given.turn.dry_run), HEARTBEAT_TIMEOUT
-        transaction = Transaction(_ActivityEngine(runner), terms, lease=unused, resume_within=unused)
+        options, unused = TransactionOptions(dry_run=given.turn.dry_run), HEARTBEAT_TIMEOUT
+        transaction = Transaction(_ActivityEngine(runner), options, lease=unused, resume_within=unused)
         super().__init__(runner.graph, runner.threads, given, transaction)
         self._runner = runner
 

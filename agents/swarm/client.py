@@ -12,34 +12,39 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.swarm.amendments import Amendment, amend
 from countermand.agents.swarm.batch_file import MAX_LINES, BadLine
-from countermand.agents.swarm.batch_store import load_lines, split_into_pages, store_pages
-from countermand.agents.swarm.ended_attempts import EndedAttempt, EndedAttempts
-from countermand.agents.swarm.late_rollbacks import find_late_rollbacks, up_to_date
-from countermand.agents.swarm.line import Line, saga_id
-from countermand.agents.swarm.line_results import LineEnd, end_if_closed
-from countermand.agents.swarm.state import MAX_ATTEMPTS, SwarmState, SwarmStatus, status_of
-from countermand.agents.swarm.status import (
+from countermand.agents.swarm.lines import (
+    Line,
+    LineEnd,
+    end_if_closed,
+    load_lines,
+    saga_id,
+    split_into_pages,
+    store_pages,
+)
+from countermand.agents.swarm.report import (
     FILE_MEMO,
     POLL_INTERVAL,
     QUERY_TIMEOUT,
     NoSuchSwarm,
     SwarmUnresponsive,
+    find_late_rollbacks,
     handle_of,
     newest_run,
     read_ended_attempts,
     read_start_state,
     read_swarm,
     read_swarm_with_retries,
+    up_to_date,
 )
+from countermand.agents.swarm.state import MAX_ATTEMPTS, EndedAttempt, EndedAttempts, SwarmState, SwarmStatus, status_of
 from countermand.agents.swarm.workflow import ENDED_PER_QUERY, Swarm
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.ledgers import describe_workflow
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.requests import if_found, owned_by
 from countermand.saga.history.restored import was_stopped
-from countermand.saga.history.search_attributes import owned_by
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError, IdempotencyError
+from countermand.saga.model.ids import RESERVED, SWARM, SWARM_QUEUE
 from countermand.saga.model.types import Principal
-from countermand.saga.model.workflow_ids import RESERVED, SWARM, SWARM_QUEUE
 from countermand.saga.requests import check_key
 
 

@@ -1,27 +1,44 @@
-"""The report of a batch, line by line and in total, read from the results of its sagas."""
+"""Reads a swarm: its progress, and the report of all its lines."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from pydantic import Field
-from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError, WorkflowHandle
+from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.swarm.batch_store import load_lines
-from countermand.agents.swarm.ended_attempts import EndedAttempt
-from countermand.agents.swarm.line import Line, saga_id
-from countermand.agents.swarm.line_results import Amounts, money_moved
-from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, read_swarm, read_swarm_with_retries
+from countermand.agents.swarm.lines import Amounts, Line, end_if_closed, load_lines, money_moved, saga_id
+from countermand.agents.swarm.state import EndedAttempt, EndedAttempts, LateRollback, SwarmState, SwarmStatus
+from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.saga.history.ledgers import quoted
-from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.requests import bounded_gather, if_found, read_start_input
+from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import SWARM
 from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport, SagaState
-from countermand.saga.model.serving import tools_of
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.recovery.sagas import read_saga, read_state
+
+FILE_MEMO = "file"
+"""The memo of a swarm's workflow that holds the name of the batch's file."""
+
+POLL_INTERVAL = timedelta(milliseconds=300)
+"""The time between two queries for the progress of a running swarm."""
+
+MAX_SILENCE = timedelta(seconds=30)
+"""How long a client retries while no worker responds for a swarm; running sagas continue meanwhile."""
+
+QUERY_TIMEOUT = timedelta(seconds=10)
+
+_UNSETTLED = {Ending.COMPENSATING, Ending.NEEDS_ATTENTION}
+
+
+# The report of a batch, line by line and in total, read from the results of its sagas.
 
 
 class LineReport(Frozen):
@@ -264,3 +281,106 @@ async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaRepo
         if detail.state is not None:
             return result.saga.model_copy(update={"state": detail.state, "residuals": detail.residuals}), result
     return result.saga, result
+
+
+# Reading the progress of a swarm: while it runs, after it has ended, and after it was terminated.
+
+
+class NoSuchSwarm(CountermandError):
+    """The batch has no swarm, or none that can do this; its file can start one."""
+
+    def __init__(
+        self, batch_id: str, problem: str = "is unknown, or its swarm was terminated: run its file to continue"
+    ) -> None:
+        super().__init__(f"batch {batch_id!r} {problem}")
+
+
+class SwarmUnresponsive(CountermandError):
+    """No worker responds for the swarm; it continues when one is available."""
+
+
+def handle_of(client: Client, batch_id: str) -> WorkflowHandle[Swarm, SwarmState]:
+    """The swarm's workflow, in its newest run."""
+    return client.get_workflow_handle_for(Swarm.run, f"{SWARM}{batch_id}")
+
+
+async def read_swarm(client: Client, batch_id: str) -> SwarmStatus | SwarmState | None:
+    """A running swarm's status, or the final state of one that has completed; None if there is neither.
+
+    Raises:
+        SwarmUnresponsive: It is running, but no worker responds for it.
+    """
+    handle = handle_of(client, batch_id)
+    try:
+        now = await handle.describe()
+        if now.status is WorkflowExecutionStatus.RUNNING:
+            return await handle.query(Swarm.status, rpc_timeout=QUERY_TIMEOUT)
+        if now.status is WorkflowExecutionStatus.COMPLETED:
+            return await handle.result()
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise SwarmUnresponsive(
+                f"no worker responds for batch {batch_id!r}: check that one is running ({error})"
+            ) from error
+    return None
+
+
+async def read_swarm_with_retries(client: Client, batch_id: str) -> SwarmStatus | SwarmState | None:
+    """Call ``read_swarm`` until it answers, for up to ``MAX_SILENCE``: the worker may be slow or restarting."""
+    until = asyncio.get_running_loop().time() + MAX_SILENCE.total_seconds()
+    while True:
+        try:
+            return await read_swarm(client, batch_id)
+        except SwarmUnresponsive:
+            if asyncio.get_running_loop().time() > until:
+                raise
+        await asyncio.sleep(POLL_INTERVAL.total_seconds())
+
+
+async def read_ended_attempts(client: Client, known: SwarmStatus | SwarmState) -> EndedAttempts:
+    """All attempts of a swarm that have ended."""
+    if isinstance(known, SwarmState):
+        return known.ended
+    handle, ended = handle_of(client, known.batch.id), EndedAttempts()
+    while more := await handle.query(Swarm.ended, len(ended), rpc_timeout=QUERY_TIMEOUT):
+        ended.extend(more)
+    return ended
+
+
+async def newest_run(client: Client, batch_id: str) -> tuple[str | None, WorkflowExecutionStatus | None] | None:
+    """The id and the status of a swarm's newest run, which change if another client resumes it; None without a run."""
+    now = await describe_workflow(client, f"{SWARM}{batch_id}")
+    return None if now is None else (now.run_id, now.status)
+
+
+async def read_start_state(client: Client, batch_id: str) -> SwarmState | None:
+    """The state that the newest run of a terminated swarm started with; None if there is no run."""
+    return await if_found(read_start_input(client, f"{SWARM}{batch_id}", SwarmState))
+
+
+# Finds the lines of a batch whose rollback finished after the swarm had recorded their end.
+
+
+async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -> list[LateRollback]:
+    """The lines that ended with residuals, of which nothing remains by now."""
+    last = (await read_ended_attempts(client, known)).last()
+    unsettled = [attempt for attempt in last.values() if attempt.state in _UNSETTLED]
+    lines = await if_found(load_lines(client, known.batch)) if unsettled else None
+    if lines is None:
+        return []
+
+    async def check(attempt: EndedAttempt) -> LateRollback | None:
+        saga = saga_id(known.batch.id, lines[attempt.place], attempt.attempt)
+        if await read_state(client, saga) is not SagaState.COMPENSATED:
+            return None
+        end = await if_found(end_if_closed(client, saga))
+        if end is None:
+            return None
+        return LateRollback(attempt=attempt, returned=Counter(end.taken) - Counter(end.returned))
+
+    return [rollback for rollback in await bounded_gather(check, unsettled) if rollback]
+
+
+async def up_to_date(client: Client, known: SwarmState) -> SwarmState:
+    """The state of a swarm that is not running, with its late rollbacks."""
+    return known.after(await find_late_rollbacks(client, known))

@@ -11,18 +11,13 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.swarm.batch_pages import Page, fetch_page
-from countermand.agents.swarm.ended_attempts import EndedAttempt
-from countermand.agents.swarm.line import Line, saga_id
-from countermand.agents.swarm.line_results import TERMINATED, LineEnd, end_of, wait_for_end
-from countermand.agents.swarm.state import MAX_PENDING, LateRollback, SwarmState, SwarmStatus, status_of
-from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
+from countermand.agents.swarm.lines import TERMINATED, Line, LineEnd, Page, end_of, fetch_page, saga_id, wait_for_end
+from countermand.agents.swarm.state import MAX_PENDING, EndedAttempt, LateRollback, SwarmState, SwarmStatus, status_of
 from countermand.agents.turn.ending import Ending
+from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput
 from countermand.agents.turn.relay import start_turn
-from countermand.agents.turn.request import TurnInput
-from countermand.saga.execution.cancel_workflow import cancel_workflow
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
+from countermand.saga.model.toolset import served_tools
 
 ENDED_PER_QUERY = 5_000
 """How many attempts a query returns at most."""
@@ -82,9 +77,9 @@ class Swarm:
             self._cancelled = True
             if (task := asyncio.current_task()) is not None:
                 task.uncancel()
-            await uninterrupted(asyncio.create_task(self._cancel_running()))
+            await uninterrupted(self._cancel_running())
             await uninterrupted(work)
-            await uninterrupted(asyncio.create_task(workflow.wait_condition(lambda: not self._running)))
+            await uninterrupted(workflow.wait_condition(lambda: not self._running))
         if self._is_unfinished() and not self._cancelled:
             places = sorted(self._running, key=lambda place: self._running[place].saga_id not in self._pending)
             workflow.continue_as_new(self._state(wait_for=tuple(places)))

@@ -1,18 +1,25 @@
 """Packs: toolsets with the teams, the models and the batch record that belong to them."""
 
+import pkgutil
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Collection, Mapping
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
+import yaml
+from pydantic import JsonValue
 from temporalio.client import Client
 
+from countermand._input_files import dotted, reading_file
 from countermand.agents.team.definition import ChatModel, Team
-from countermand.agents.team.simulator import Simulator
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import Declared
-from countermand.saga.model.toolset import Lifespan, Toolset
+from countermand.saga.model.toolset import Lifespan, Toolset, tools_of
 from countermand.saga.model.types import Frozen
+from countermand.tools.builtin.toolset import BUILTIN
 
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel
@@ -21,6 +28,79 @@ T = TypeVar("T")
 
 Models = Mapping[str, ChatModel | Callable[[str], "BaseChatModel"]]
 """Models by name, or factories by kind, which take the rest of a name and raise ``ModelUnavailable``."""
+
+ENTRY_POINTS = "countermand.tools"
+"""The entry-point group in which an installed package names its toolset."""
+
+_VARIABLE = "COUNTERMAND_TOOLS"
+_FALLBACK = "fallback"
+"""The name of an entry point that is loaded only if there is no other toolset."""
+
+
+# A pack's simulated providers, which a visitor can break to see a rollback: on the page, and in ``chat``.
+
+
+class FaultSwitch(Frozen):
+    """A fault of a simulated provider that a user can switch on.
+
+    Attributes:
+        name: Its name in commands and in ``Simulator.switch``.
+        label: What fails.
+        consequence: What the user will see as a result.
+        on: Whether it is switched on.
+
+    Example::
+
+        FaultSwitch(name="card", label="The card is declined", consequence="The seat is released.", on=False)
+    """
+
+    name: str
+    label: str
+    consequence: str
+    on: bool
+
+
+class SimulatorState(Frozen):
+    """The current state of simulated providers.
+
+    Attributes:
+        faults: The available faults.
+        held: What the providers hold, in words by kind; an empty text means nothing.
+
+    Example::
+
+        SimulatorState(faults=(), held={"Money": "25.00 USD", "Seats": ""})
+    """
+
+    faults: tuple[FaultSwitch, ...]
+    held: dict[str, str]
+
+
+class Simulator(Protocol):
+    """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached.
+
+    Example::
+
+        for fault in (await simulator.read()).faults:
+            await simulator.switch(fault.name, on=False)
+    """
+
+    @property
+    def replies(self) -> Mapping[str, str]:
+        """What a visitor may answer with one click, by the last tool that a turn has called."""
+        ...
+
+    async def read(self) -> SimulatorState:
+        """The state now."""
+        ...
+
+    async def switch(self, fault: str, *, on: bool) -> None:
+        """Switch a fault on or off."""
+        ...
+
+    async def aclose(self) -> None:
+        """End the faults that this object has switched on, and no others. A command calls it at its end."""
+        ...
 
 
 class BatchRecord(Frozen, ABC):
@@ -112,3 +192,99 @@ def _merged(what: str, first: Mapping[str, T], second: Mapping[str, T]) -> Mappi
         if first.get(name, value) != value:
             raise ToolDeclarationError(f"two different {what} are named {name!r}: rename one, or load only one pack")
     return {**first, **second}
+
+
+# Loads the toolsets and packs that the settings and installed packages name.
+
+
+def load_tools(names: str = "") -> Pack:
+    """Combine the named toolsets, those of installed packages and the built-in tools, as the commands do.
+
+    Args:
+        names: ``module:attribute`` of each ``Toolset`` or ``Pack``, comma-separated, as in ``COUNTERMAND_TOOLS``.
+
+    Raises:
+        ToolDeclarationError: A name can't be imported or is not a toolset, or two toolsets conflict.
+
+    Example::
+
+        tools = load_tools("shop.tools:TOOLS")
+    """
+    sources = {name.strip(): _VARIABLE for name in names.split(",") if name.strip()}
+    for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: entry.name == _FALLBACK):
+        if entry.name != _FALLBACK or not sources:
+            sources.setdefault(entry.value, f"entry point {entry.name!r}")
+    return Pack(BUILTIN, *(_load(name, source) for name, source in sources.items()))
+
+
+def import_named(name: str, source: str, *, local: bool = True) -> object:
+    """The object ``module:attribute``. Raises ``ToolDeclarationError``, which says that ``source`` has named it."""
+    if local and str(Path.cwd()) not in sys.path:
+        # As with ``python -m``, a module can be in the current folder.
+        sys.path.append(str(Path.cwd()))
+    try:
+        return pkgutil.resolve_name(name)
+    except CountermandError:
+        raise
+    except Exception as error:
+        # Third-party code can raise anything; report it together with the setting that named the module.
+        reason = f"{error}" if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise ToolDeclarationError(f"{source} names {name!r}, which can't be imported: {reason}") from error
+
+
+def _load(name: str, source: str) -> Toolset:
+    named = import_named(name, source, local=source == _VARIABLE)
+    # A ``Countermand`` stands for its tools.
+    toolset = getattr(named, "tools", named)
+    if not isinstance(toolset, Toolset):
+        raise ToolDeclarationError(
+            f"{source} names {name!r}, which is not a Toolset: define TOOLS = Toolset(...) in the module, "
+            f"and name it as {name.partition(':')[0]}:TOOLS"
+        )
+    return toolset
+
+
+# Teams by name, or from a custom YAML file; read by the client, since workflows read no files.
+
+
+class TeamInvalid(CountermandError):
+    """The team is unknown, or its file is invalid; the message names the field and the reason."""
+
+
+def load_team(chosen: str | None, tools: Pack) -> Team:
+    """A team by its name, or from a file.
+
+    Args:
+        chosen: The name of a pack's team, or the path of a YAML file with the fields of ``Team``; None for the default.
+        tools: The tools and teams that are loaded.
+
+    Raises:
+        TeamInvalid: The team is unknown or invalid, or uses a tool that is not loaded.
+
+    Example::
+
+        team = load_team("team.yaml", load_tools("library:PACK"))
+    """
+    team = tools.default_team() if chosen is None else tools.teams.get(chosen) or _read(Path(chosen), tools.teams)
+    for agent in team.agents:
+        if unknown := set(agent.tools) - set(tools):
+            raise TeamInvalid(
+                f"team {chosen}: {agent.name} has the unknown tool {min(unknown)!r}: use one of "
+                f"{', '.join(sorted(tools))}"
+            )
+    return team
+
+
+def _with_policy(content: JsonValue) -> JsonValue:
+    """Move the policy's fields from the top level of a team's file into its ``policy``."""
+    if not isinstance(content, dict) or "policy" in content:
+        return content
+    policy = {name: value for name, value in content.items() if name in Policy.model_fields}
+    return {name: value for name, value in content.items() if name not in policy} | {"policy": policy}
+
+
+def _read(path: Path, known: Collection[str]) -> Team:
+    if not path.is_file():
+        raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*known, 'a YAML file'])}")
+    with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
+        return Team.model_validate(_with_policy(yaml.safe_load(path.read_text("utf-8"))))

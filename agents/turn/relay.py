@@ -1,6 +1,5 @@
 """``RelayedTurn``: a turn whose saga may outlive it. Clients and the session treat it like any other turn."""
 
-import asyncio
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -10,13 +9,10 @@ from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
-from countermand.agents.turn.request import Relay, TurnInput
-from countermand.agents.turn.result import TurnResult, describe_rollback, result_of_turn
-from countermand.agents.turn.saga_turns import ANSWERED, NEXT_MESSAGE
-from countermand.agents.turn.workflow import start_saga
-from countermand.saga.execution.cancel_workflow import cancel_workflow
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import owned_by
+from countermand.agents.turn.messages import Relay, TurnInput, TurnResult, describe_rollback, result_of_turn
+from countermand.agents.turn.workflow import ANSWERED, NEXT_MESSAGE, start_saga
+from countermand.saga.history.requests import owned_by
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 
 _FIRST_CHECK = timedelta(seconds=5)
@@ -35,7 +31,7 @@ class RelayedTurn:
         """Raises ``ApplicationError`` if the saga was terminated."""
         if request.relay is None:
             raise ApplicationError("this turn names no saga", non_retryable=True)
-        await uninterrupted(asyncio.create_task(self._relay(request, request.relay)))
+        await uninterrupted(self._relay(request, request.relay))
         if (result := self._answers[-1]) is None:
             raise ApplicationError(f"with its saga {request.relay.saga}", non_retryable=True)
         if result.turn == request.turn:

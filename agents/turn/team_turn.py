@@ -4,30 +4,57 @@
 that depend on a refused one, so its graph sends them together.
 """
 
+import asyncio
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 
-from langchain_core.messages import ToolCall
-from pydantic import Field
+from langchain_core.messages import ToolCall, ToolMessage
+from langchain_core.messages import ToolCall as ModelCall
+from pydantic import BaseModel, Field
 from temporalio import workflow
 
-from countermand.agents.context.messages import Message
-from countermand.agents.models.normalize import InvalidCall
-from countermand.agents.team.definition import Agent
-from countermand.agents.turn.message_calls import MessageCalls
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.context.messages import Message, refusal_message, result_message
+from countermand.agents.models.answers import InvalidCall
+from countermand.agents.team.definition import (
+    TRANSFER,
+    Abort,
+    Agent,
+    HandedOver,
+    KeepOpen,
+    Transfer,
+    UndoTo,
+    as_caller,
+    builtin_args,
+)
+from countermand.agents.turn.messages import TurnInput
 from countermand.saga.driven.messages import ClientNumber, WithDecisions
-from countermand.saga.model.errors import SagaFailed, ToolRefused
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError, ToolRefused
+from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
-from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import HISTORY_BYTES
-from countermand.saga.model.types import Frozen
-from countermand.saga.policy.dry_run import DryRun
+from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import Effect, Frozen
+from countermand.saga.policy.calls import Admitted, Call, parse_arguments
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.limits import too_many_calls
+from countermand.saga.policy.ownership import used_ids
+from countermand.saga.policy.script import DryRun, ScriptRunner
+from countermand.tools.builtin.plan_script import run_plan_script
 
 RUN_CALLS = "countermand.run_calls"
 
 MAX_REFUSALS = 6
 """How many messages with refused calls end a turn."""
+
+MAX_CALLS = 16
+"""How many calls a message may contain; if it has more, none of them is run."""
+
+_COMMITTED = "this transaction is committed; the next turn starts a new one"
+
+_Action = Admitted | Call | ToolMessage | BaseModel
+"""What a call results in: a step, a script, an answer (a refusal or a simulation), or a built-in tool's arguments."""
 
 
 class Calls(WithDecisions):
@@ -100,7 +127,7 @@ class TeamTurn:
             raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=why))
 
     def results_of(self, message: Calls) -> Results | None:
-        """None while its calls are running."""
+        """Return the results of a message's calls, or None while they are running."""
         return self._results[message.no] if message.no < len(self._results) else None
 
     async def run_calls(self) -> None:
@@ -134,3 +161,163 @@ class TeamTurn:
 
 def _limit(message: str) -> SagaFailed:
     return SagaFailed(Cause(kind=CauseKind.LIMIT, message=message))
+
+
+# The tool calls of one model message: all are checked and numbered before the first one runs.
+
+
+@dataclass
+class MessageCalls:
+    """Runs the calls of one message.
+
+    Attributes:
+        invalid: Why calls can't be run, by their ids.
+        dry_run: Receives the calls with effects if the turn is a dry run; otherwise None.
+        keep_open: Keeps the saga open for an agent, or raises ``ToolRefused``.
+    """
+
+    guard: Guard
+    agent: Agent
+    calls: Sequence[ModelCall]
+    invalid: Mapping[str, InvalidCall]
+    dry_run: DryRun | None
+    keep_open: Callable[[Agent], None]
+
+    def __post_init__(self) -> None:
+        self._next_agent = self.agent.name
+        names = [call["name"] for call in self.calls]
+        # Where a message exceeds the agent's limit for a tool, any of these calls may be unintended: none is run.
+        self._exceeded = {
+            tool: limit.count
+            for tool, limit in self.agent.limits.items()
+            if limit.count is not None
+            and len(self.guard.spending.steps(tool, self.agent.name)) + names.count(tool) > limit.count
+        }
+
+    async def run(self) -> tuple[list[ToolMessage], str]:
+        """Return the results, and the agent that continues. Raises ``SagaFailed``."""
+        results: list[ToolMessage] = []
+        for group in _in_groups([(call, await self._check(call)) for call in self.calls]):
+            actions = [(call, self._unless_skipped(call, action, results)) for call, action in group]
+            results += await asyncio.gather(*(self._answer(call, action) for call, action in actions))
+        return results, self._next_agent
+
+    def _unless_skipped(self, call: ModelCall, action: _Action, results: list[ToolMessage]) -> _Action:
+        if not (why := self._why_skipped(action, results)):
+            return action
+        if isinstance(action, Admitted):
+            action.refuse(f"not run, since {why}")
+        return refusal_message(call, f"not run, since {why}")
+
+    def _why_skipped(self, action: _Action, results: list[ToolMessage]) -> str:
+        if results and self.guard.saga.state is SagaState.COMMITTED:
+            return _COMMITTED
+        for call, result in zip(self.calls, results, strict=False):
+            if result.status == "error" and _depends_on(action, call):
+                return f"it depends on {call['name']}, which was refused"
+        return "" if self._next_agent == self.agent.name else f"the conversation was handed over to {self._next_agent}"
+
+    async def _check(self, request: ModelCall) -> _Action:
+        name, args, caller = request["name"], request["args"], as_caller(self.agent)
+        try:
+            with self.guard.recording_refusal(name, args, caller):
+                self._check_form(request)
+                if name not in self.agent.tools and (model := builtin_args(name, self.agent)):
+                    parsed = parse_arguments(model, args)
+                    self.guard.allow_builtin(name, args, caller)
+                    return parsed
+            call = await self.guard.prepare(name, args, caller)
+            if name == run_plan_script.name:
+                # It becomes a step once its plan is known.
+                return call
+            if self.dry_run is not None:
+                asks = self.guard.judge(call)
+                if self.dry_run.skips(call, asks):
+                    result = await self.dry_run.simulate(self.guard, call, asks)
+                    return ToolMessage(json.dumps(result), tool_call_id=request["id"] or "", name=name)
+            return self.guard.admit(call)
+        except PolicyRefused as refusal:
+            return refusal_message(request, f"{refusal}{self._advice(name) if refusal.rule == 'schema' else ''}")
+
+    def _advice(self, name: str) -> str:
+        """How to correct invalid arguments. Without it, a small model takes the error for the end of its task."""
+        model = served_tools()[name].args if name in self.agent.tools else builtin_args(name, self.agent)
+        required = ", ".join(model.model_json_schema().get("required", ())) if model else ""
+        return f". Next, call {name} again, with {required or 'corrected arguments'}."
+
+    def _check_form(self, call: ModelCall) -> None:
+        """The rules for a message as a whole."""
+        if len(self.calls) > MAX_CALLS:
+            raise PolicyRefused("bound", f"a message may contain at most {MAX_CALLS} calls; make fewer")
+        if invalid := self.invalid.get(call["id"] or ""):
+            raise PolicyRefused(invalid.rule, invalid.reason)
+        if call["name"] == run_plan_script.name and len(self.calls) > 1:
+            raise PolicyRefused("script", "a script's steps run in sequence: call it alone in a message")
+        if self.guard.saga.state is SagaState.COMMITTED:
+            raise PolicyRefused("committed", _COMMITTED)
+        if call["name"] in self._exceeded:
+            raise too_many_calls(call["name"], self._exceeded[call["name"]])
+
+    async def _answer(self, call: ModelCall, action: _Action) -> ToolMessage:
+        try:
+            match action:
+                case ToolMessage():
+                    return action
+                case Admitted():
+                    message = result_message(call, await self.guard.run(action))
+                    if action.step.repeated:
+                        message.content = message.text + ALREADY_DONE
+                    return message
+                case Call():
+                    return result_message(call, await ScriptRunner(self.guard, self.dry_run).run(action))
+                case Transfer():
+                    self._next_agent = call["name"].removeprefix(TRANSFER)
+                    return result_message(call, HandedOver(agent=self._next_agent))
+                case Abort(reason=reason):
+                    raise SagaFailed(Cause(kind=CauseKind.ABORTED, message=reason))
+                case KeepOpen():
+                    self.keep_open(self.agent)
+                case UndoTo(step_no=step_no):
+                    await self.guard.saga.undo_to(step_no)
+                case _:
+                    with self.guard.recording_refusal(call["name"], call["args"], as_caller(self.agent)):
+                        await self.guard.commit()
+        except ToolError as error:
+            return refusal_message(call, error.for_model(call["name"]))
+        return result_message(call, self.guard.report())
+
+
+def _depends_on(action: _Action, refused: ModelCall) -> bool:
+    """Whether a call must wait until the model has seen the refusal of an earlier one in its message."""
+    if not isinstance(action, Admitted):
+        # A commit or a handover relies on everything before it.
+        return not isinstance(action, ToolMessage)
+    tool, other = action.call.tool, served_tools().get(refused["name"])
+    if tool.effect is Effect.IRREVERSIBLE or refused["name"] in {*tool.after, tool.paid_by}:
+        return True
+    if tool.effect is Effect.READ:
+        return False
+    if other is None or not refused["args"]:
+        # What the refused call was about is unknown.
+        return True
+    # The same subject. One shared id is not enough: two orders can be paid with the same card.
+    own, others = {*used_ids(tool, action.call.args)}, {*used_ids(other, refused["args"])}
+    return bool(own and others) and (own <= others or others <= own)
+
+
+def _in_groups(checked: list[tuple[ModelCall, _Action]]) -> list[list[tuple[ModelCall, _Action]]]:
+    """The calls in order, grouped where the tools allow consecutive calls to run in parallel."""
+    groups: list[list[tuple[ModelCall, _Action]]] = []
+    for call, action in checked:
+        if groups and all(_may_overlap(earlier, action) for _, earlier in groups[-1]):
+            groups[-1].append((call, action))
+        else:
+            groups.append([(call, action)])
+    return groups
+
+
+def _may_overlap(earlier: _Action, later: _Action) -> bool:
+    if not (isinstance(earlier, Admitted) and isinstance(later, Admitted)):
+        return False
+    first, second = earlier.step.tool, later.step.tool
+    return first.parallel and second.parallel and first.name not in second.after

@@ -3,37 +3,35 @@
 import asyncio
 import json
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
 
 from langchain_core.messages import AIMessage
-from pydantic import Field, JsonValue
+from pydantic import BaseModel, Field, JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
 from typing_extensions import override
 
-from countermand.agents.context.history import Compacted, Compaction
-from countermand.agents.context.messages import Message
-from countermand.agents.turn.batch_waits import report_waits
-from countermand.agents.turn.request import ThreadState, TurnInput
-from countermand.agents.turn.result import TurnResult, describe_rollback
-from countermand.agents.turn.saga_turns import SagaTurns
+from countermand.agents.context.messages import Compacted, Compaction, Message
+from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult, describe_rollback, report_waits
 from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTurn
-from countermand.saga.driven.described import DescribedTool
-from countermand.saga.driven.messages import RISK, EndRequest, OpenTransaction, WithDecisions
+from countermand.saga.driven.messages import RISK, DescribedTool, EndRequest, OpenTransaction, WithDecisions
 from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.resets import first_reached_after_reset
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.execution.residuals import SETTLED
+from countermand.saga.history.requests import initial_state
 from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import Call, Caller
-from countermand.saga.policy.completeness import irreversible_steps_if_whole
+from countermand.saga.policy.limits import irreversible_steps_if_whole
 from countermand.saga.policy.session import SessionState
 
 RUN_GRAPH = "run_graph"
@@ -48,6 +46,12 @@ COMMITTED_BEFORE = "The task was already complete: the transaction is committed.
 
 _FIRST_PAUSE = timedelta(milliseconds=100)
 _LONGEST_RUN = timedelta(days=365)
+
+NEXT_MESSAGE = "countermand.next_message"
+"""The signal to an open saga: its next turn, or None to find out whether its workflow still runs."""
+
+ANSWERED = "countermand.answered"
+"""The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
 
 class Question(Frozen):
@@ -113,7 +117,7 @@ class RunOutput(WithDecisions):
 
 
 def transaction_of(turn: TurnInput) -> OpenTransaction:
-    """How a turn's saga runs."""
+    """Return the options with which a turn's saga starts."""
     return OpenTransaction(
         lease=turn.team.graph.lease if turn.team.graph else HEARTBEAT_TIMEOUT,
         agent=turn.team.name.rpartition(".")[2] or None,
@@ -152,7 +156,7 @@ class GraphTurn(ApplicationSaga):
         if self._running is not None:
             if self._end is None:
                 self._running.cancel()
-            await uninterrupted(asyncio.create_task(workflow.wait_condition(self._running.done)))
+            await uninterrupted(workflow.wait_condition(self._running.done))
         await self._turns.close()
         return self._result()
 
@@ -242,7 +246,7 @@ class GraphTurn(ApplicationSaga):
         self._conclude(turn, output)
 
     def _conclude(self, turn: TurnInput, output: RunOutput) -> None:
-        """After a turn's last run: end the saga, unless it has ended or waits for the next message."""
+        """End the saga after a turn's last run, unless it has ended already or waits for the next message."""
         if output.is_complete:
             self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
         if self._team is None or output.end is None:
@@ -368,3 +372,55 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
         search_attributes=initial_state(turn.options, turn.principal),
     )
+
+
+# The turns of one saga: it answers each message, and may wait for the next.
+
+
+class SagaTurns:
+    """The saga's side of ``RelayedTurn``, for teams and for graphs."""
+
+    def __init__(self, saga: Executor, first: TurnInput) -> None:
+        self.current = self._latest = first
+        self._saga, self._answered = saga, False
+        workflow.set_signal_handler(NEXT_MESSAGE, self._receive)
+
+    def _receive(self, turn: TurnInput | None) -> None:
+        if turn is not None and turn.turn > self._latest.turn:
+            self._latest = turn
+
+    def admit(self) -> None:
+        """Record the current message. Raises ``SagaFailed`` if it is not from the saga's user."""
+        if self.current.principal != self._saga.principal:
+            raise SagaFailed(Cause(kind=CauseKind.POLICY, message="another user continued the conversation"))
+        if self.current.principal.user is not None:
+            self._saga.journal.record_message(self.current.text, by=self.current.principal.user)
+
+    async def advance(self, result: BaseModel, within: timedelta) -> None:
+        """Answer the current turn, and wait for the next. Raises ``SagaFailed`` if none comes."""
+        deadline, self._answered = workflow.now() + within, True
+        await self._answer(result)
+        self._saga.check_open()
+        try:
+            await workflow.wait_condition(
+                lambda: self._latest is not self.current, timeout=within, timeout_summary="the next message"
+            )
+        except TimeoutError:
+            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}")) from None
+        self.current, self._answered = self._latest, False
+
+    async def close(self) -> None:
+        """Report the saga's end to the turn that waits, and to the conversation if its last turn was answered."""
+        if self._answered:
+            await _signal(self.current.session, SETTLED, self._saga.report())
+        await self._answer(None)
+
+    async def _answer(self, result: BaseModel | None) -> None:
+        await _signal(self._latest.relay.turn if self._latest.relay else None, ANSWERED, result)
+
+
+async def _signal(workflow_id: str | None, name: str, value: object) -> None:
+    if workflow_id is not None:
+        # It may have ended.
+        with suppress(FailureError):
+            await uninterrupted(workflow.get_external_workflow_handle(workflow_id).signal(name, value))

@@ -21,8 +21,7 @@ from speed import Speed, measure_speed
 from verdict import Verdict, judge
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.process import run_servers
-from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.servers import Ports, run_servers
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest
 

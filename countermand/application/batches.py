@@ -9,11 +9,9 @@ from temporalio.client import Client
 
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
-from countermand.agents.swarm.batch_store import load_lines
-from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.report import LineReport, read_line
+from countermand.agents.swarm.lines import Line, load_lines
+from countermand.agents.swarm.report import LineReport, handle_of, read_line
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.swarm.status import handle_of
 from countermand.agents.team.packs import Pack
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.types import JsonObject

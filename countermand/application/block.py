@@ -7,7 +7,7 @@ from typing import Self
 
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Finished, Terms, Transaction
+from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
 from countermand.agents.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -26,16 +26,18 @@ class TransactionBlock:
         print(saga.id, saga.report)
     """
 
-    def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms, key: str | None = None) -> None:
+    def __init__(
+        self, begin: Callable[[TransactionOptions], Transaction], options: TransactionOptions, key: str | None = None
+    ) -> None:
         outer, self._key = current_scope(), key if key is None else check_key(key)
-        if key is not None and callable(terms.principal):
+        if key is not None and callable(options.principal):
             raise TypeError("a block with an idempotency_key needs its principal at once: pass Principal(user=...)")
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             if key is not None:
                 raise ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
-            self._scope = outer.nested(terms)
+            self._scope = outer.nested(options)
         else:
-            self._scope = CallScope(begin(terms), terms)
+            self._scope = CallScope(begin(options), options)
         self._transaction, self._entered, self._around = self._scope.transaction, False, block_scope.get()
 
     @property
@@ -57,16 +59,16 @@ class TransactionBlock:
     @property
     def refusals(self) -> list[str]:
         """One message for each refused call. A saga commits without these if it has alternatives, or may continue."""
-        return self._transaction.ledger.refusals()
+        return self._transaction.memo.refusals()
 
     @property
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
-        return self._finished.paused if self._transaction.is_finished else bool(self._transaction.ledger.paused)
+        return self._finished.paused if self._transaction.is_finished else bool(self._transaction.memo.paused)
 
     @property
     def open_until(self) -> datetime | None:
-        """After a block with ``keep_open``: until when the saga waits for the next message, if it does."""
+        """Until when the saga waits for the next message, after a block with ``keep_open``; or None."""
         return self._finished.open_until
 
     @property
@@ -80,7 +82,7 @@ class TransactionBlock:
         return self._enter()
 
     async def _claim(self, key: str, caller: Caller) -> None:
-        transaction, principal = self._transaction, self._transaction.terms.principal
+        transaction, principal = self._transaction, self._transaction.options.principal
         principal = principal if isinstance(principal, Principal) else ANONYMOUS
         # A block has no input: its calls are compared one by one.
         await transaction.claim(Request(key, transaction.engine.task_queue, principal, "block"), caller)

@@ -9,7 +9,7 @@ from countermand.agents.calls.step import log_pending
 from countermand.agents.calls.transaction import logger
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 
 _LOOK_EVERY = 2.0
 """Seconds between looks for calls that wait for a person or a provider."""

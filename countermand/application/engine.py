@@ -22,20 +22,17 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
-from countermand.agents.calls.activities import KeepEvidence, ToolActivities
-from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.engine import Engine, KeepEvidence, ToolActivities
 from countermand.runtime.deployment import deployment_of
-from countermand.runtime.queues import Queues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
-from countermand.saga.execution.environment import read_environment
+from countermand.saga.execution.evidence import read_environment
 from countermand.saga.history.closed import closed_sagas_of
-from countermand.saga.history.ledgers import quoted
-from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.history.runs import quoted
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.serving import ToolsetInterceptor
-from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.workflow_ids import REVOKE
-from countermand.settings import Settings
+from countermand.saga.model.ids import REVOKE
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.settings import Queues, Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
 
 T = TypeVar("T")
@@ -89,7 +86,7 @@ class ApplicationEngine(Engine):
     ) -> None:
         # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
         # loaded in this thread, because Python refuses some imports in others once the process exits.
-        from countermand.runtime.approver import options_of  # noqa: PLC0415
+        from countermand.runtime.client import options_of  # noqa: PLC0415
         from countermand.runtime.serving import serving  # noqa: PLC0415
 
         if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):

@@ -1,4 +1,3 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 """The worker of a served graph.
 
 The graph runs on an event loop of its own, and the worker on the engine's. So a node that blocks delays neither an undo

@@ -6,14 +6,14 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
-from langgraph.graph import StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import StateGraph
 from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.agents.serving.state import ChatGraph
-from countermand.agents.team.loading import import_named
-from countermand.application.front_door import Countermand
+from countermand.agents.team.packs import import_named
+from countermand.application.client import Countermand
 from countermand.application.names import name_after
 from countermand.saga.model.errors import CountermandError
 

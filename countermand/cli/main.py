@@ -5,34 +5,35 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import re
 import signal
 import sys
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, MutableMapping
 from contextlib import nullcontext, suppress
 from difflib import get_close_matches
 from errno import EPIPE
 from importlib.metadata import entry_points, version
 from inspect import BoundArguments, iscoroutinefunction
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from cyclopts import App, CycloptsError, Group, Parameter, UnknownCommandError, UnusedCliTokensError
 
 from countermand._env_file import load_env_file
-from countermand._extras import ExtraMissing, needs_extra
-from countermand.cli.options.secrets_folder import load_secrets
+from countermand._imports import ExtraMissing, needs_extra
 from countermand.cli.terminal import interruption
-from countermand.cli.terminal.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, stderr
-from countermand.cli.terminal.escaping import one_line
+from countermand.cli.terminal.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, one_line, stderr
 from countermand.cli.terminal.streams import (
     DEBUG,
     OutputBroken,
     TerminalClosed,
+    check_arguments,
+    check_environment,
     debugging,
     prepare_streams,
     silence_libraries,
 )
-from countermand.cli.terminal.utf8_input import check_arguments, check_environment
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -87,7 +88,7 @@ for _place, _help in (
         """,
     ),
     (
-        "forget:forget",
+        "cluster:forget",
         """Erase a user's conversations and sagas for good; their orders can no longer be revoked.
 
         The audit log stays verifiable. Exit codes: 0 erased; 1 a saga of the user has not ended, or an error.
@@ -140,7 +141,7 @@ for _place, _help in (
         """,
     ),
     (
-        "recover:recover",
+        "recovery:recover",
         """Undo what terminated or timed-out sagas left behind. The janitor does this automatically.
 
         Example: countermand recover --saga chat-1a2b3c4d/t2
@@ -164,7 +165,7 @@ for _place, _help in (
         """,
     ),
     (
-        "reconcile:reconcile",
+        "recovery:reconcile",
         """Compare the providers' records with the sagas. Changes nothing without --repair.
 
         Finds effects without a saga, missing effects, different amounts, and undos that were reported but did not
@@ -184,7 +185,7 @@ for _place, _help in (
         """,
     ),
     (
-        "setup:setup",
+        "cluster:setup",
         """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
 
         It also trusts the first COUNTERMAND_AUDIT_KEY. The command can be repeated safely.
@@ -193,7 +194,7 @@ for _place, _help in (
         """,
     ),
     (
-        "doctor:doctor",
+        "cluster:doctor",
         """Check the settings, the servers, the janitor, key files and the disk; say how to fix each problem.
 
         Exit codes: 0 no errors; 1 errors.
@@ -202,7 +203,7 @@ for _place, _help in (
         """,
     ),
     (
-        "restore:restore",
+        "cluster:restore",
         """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
 
         It also stops running turns and swarms, and signs the gap in the audit log. It can be repeated.
@@ -211,7 +212,7 @@ for _place, _help in (
         """,
     ),
     (
-        "upgrade:upgrade",
+        "cluster:upgrade",
         """Move to a new version of the workers: check what it could not undo, then activate it.
 
         Example: countermand upgrade check
@@ -245,6 +246,10 @@ for _place, _help in (
     app.command(f"countermand.cli.commands.{_place}", name=_name, help=_help, group=_GROUPS[_name])
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
+
+SECRETS_FOLDER = "COUNTERMAND_SECRETS_FOLDER"
+
+_VARIABLE = re.compile(r"[A-Z][A-Z0-9_]*")
 
 
 def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambda: None) -> int:
@@ -376,3 +381,23 @@ def _begin() -> None:
     gc.freeze()
     gc.enable()
     interruption.install_handlers()
+
+
+# Secrets from files, as Docker and Kubernetes mount them: each file in a folder is an environment variable.
+
+
+def load_secrets(environment: MutableMapping[str, str]) -> None:
+    """Set a variable from each file in the folder that is named like one, unless the variable is already set.
+
+    Raises:
+        CommandError: The folder or a file in it can't be read.
+    """
+    folder = environment.get(SECRETS_FOLDER)
+    if not folder:
+        return
+    try:
+        for file in Path(folder).iterdir():
+            if _VARIABLE.fullmatch(file.name) and not environment.get(file.name):
+                environment[file.name] = file.read_text("utf-8", "surrogateescape").strip()
+    except OSError as error:
+        raise CommandError(f"{SECRETS_FOLDER}: can't read {error.filename}: {error.strerror}", USAGE) from error

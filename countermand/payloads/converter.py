@@ -1,17 +1,47 @@
 """The data converter of Countermand's clients and workers."""
 
+import asyncio
 import dataclasses
+import hashlib
+import os
+import re
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
 
 from google.protobuf.message import Message
 from temporalio.api.common.v1 import Header, Payload, SearchAttributes
+from temporalio.api.failure.v1 import Failure
 from temporalio.api.history.v1 import MarkerRecordedEventAttributes
 from temporalio.common import RawValue
 from temporalio.contrib.pydantic import PydanticJSONPlainPayloadConverter
-from temporalio.converter import CompositePayloadConverter, DataConverter, DefaultFailureConverter
+from temporalio.converter import (
+    CompositePayloadConverter,
+    DataConverter,
+    DefaultFailureConverter,
+    ExternalStorage,
+    PayloadConverter,
+    StorageDriver,
+    StorageDriverClaim,
+    StorageDriverRetrieveContext,
+    StorageDriverStoreContext,
+)
+from typing_extensions import override
 
-from countermand.cache.encoding import Cipher
+from countermand._private_files import make_private_folder
+from countermand.cache.values import Cipher
 from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadConverter
-from countermand.payloads.failure_masking import EncodingFailureConverter, MaskingFailureConverter
+from countermand.saga.model.activity_inputs import REFUSED
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked_for_log, masked_refusal
+from countermand.saga.model.sizes import truncated
+
+_MESSAGE_BYTES, _STACK_BYTES = 4_000, 8_000
+_CAUSES_BYTES, _DETAILS_BYTES = 100_000, 1_000_000
+_READ = 100_000
+"""The parts of a failure that are kept, and the characters searched for secrets. Temporal limits a payload to 2 MB."""
+
+_DIGEST = "sha256"
 
 
 def data_converter(
@@ -64,3 +94,96 @@ async def decode_payloads(message: Message, converter: DataConverter) -> None:
                 part.CopyFrom(plain.payload)
             elif isinstance(part, Message):
                 await decode_payloads(part, converter)
+
+
+# Failure converters that remove secrets from failures and limit their size.
+#
+# Temporal stores a failure's message and stack trace in plain text.
+
+
+class MaskingFailureConverter(DefaultFailureConverter):
+    """Masks secrets in messages and stack traces, including those of causes, and truncates them."""
+
+    @override
+    def to_failure(self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure) -> None:
+        super().to_failure(exception, payload_converter, failure)
+        # A refusal is meant for the user, and may name their address.
+        mask = masked_refusal if failure.application_failure_info.type == REFUSED else masked_for_log
+        failure.message = truncated(mask(failure.message[:_READ]), _MESSAGE_BYTES)
+        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_READ]), _STACK_BYTES)
+        if failure.cause.ByteSize() > _CAUSES_BYTES:
+            failure.ClearField("cause")
+        if failure.application_failure_info.details.ByteSize() > _DETAILS_BYTES:
+            failure.application_failure_info.ClearField("details")
+
+
+class EncodingFailureConverter(MaskingFailureConverter):
+    """Masks the text of failures, and moves it into the attributes that a payload codec encrypts."""
+
+    @override
+    def to_failure(self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure) -> None:
+        super().to_failure(exception, payload_converter, failure)
+        words = {"message": failure.message, "stack_trace": failure.stack_trace}
+        failure.encoded_attributes.CopyFrom(payload_converter.to_payloads([words])[0])
+        failure.message, failure.stack_trace = "Encoded failure", ""
+
+
+# Keeps large payloads in a folder instead of in Temporal's histories, by Temporal's external storage.
+
+
+class PayloadMissing(CountermandError):
+    """A payload's file can't be read, or was changed."""
+
+
+class PayloadFolder(StorageDriver):
+    """Files named by the digest of their content. All clients and workers need the same folder.
+
+    Payloads are encrypted first, if there is a key. Nothing deletes the files: a history needs them until its retention
+    ends. A file that is used again gets a new time, so old files may be deleted by their age.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    @override
+    def name(self) -> str:
+        return "countermand.folder"
+
+    @override
+    async def store(self, context: StorageDriverStoreContext, payloads: Sequence[Payload]) -> list[StorageDriverClaim]:
+        return [await asyncio.to_thread(self._write, payload.SerializeToString()) for payload in payloads]
+
+    @override
+    async def retrieve(
+        self, context: StorageDriverRetrieveContext, claims: Sequence[StorageDriverClaim]
+    ) -> list[Payload]:
+        return [await asyncio.to_thread(self._read, claim.claim_data[_DIGEST]) for claim in claims]
+
+    def _write(self, content: bytes) -> StorageDriverClaim:
+        digest = hashlib.sha256(content).hexdigest()
+        make_private_folder(self._folder)
+        # Renamed once it is complete, since another process may read it at any time.
+        new = self._folder / f".{uuid.uuid4().hex}"
+        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        new.rename(self._folder / digest)
+        return StorageDriverClaim({_DIGEST: digest})
+
+    def _read(self, digest: str) -> Payload:
+        if not re.fullmatch(r"[0-9a-f]{64}", digest):
+            raise PayloadMissing("a history refers to a payload's file by an invalid name: it was forged")
+        path = self._folder / digest
+        try:
+            content = path.read_bytes()
+        except OSError as error:
+            raise PayloadMissing(f"{path} has a part of a history, and can't be read: {error.strerror}") from error
+        if hashlib.sha256(content).hexdigest() != digest:
+            raise PayloadMissing(f"{path} has a part of a history, and was changed")
+        return Payload.FromString(content)
+
+
+def storage_in(folder: Path | None) -> ExternalStorage | None:
+    """Temporal's external storage in a folder, for payloads over 256 KiB; None without a folder."""
+    return ExternalStorage(drivers=[PayloadFolder(folder)]) if folder else None

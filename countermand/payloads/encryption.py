@@ -21,7 +21,7 @@ from temporalio.converter import (
 )
 from typing_extensions import override
 
-from countermand.cache.encoding import Cipher
+from countermand.cache.values import Cipher
 from countermand.saga.model.errors import CountermandError
 
 KEY_VARIABLE = "COUNTERMAND_PAYLOAD_KEY"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from countermand.payloads.encryption import load_cipher
 from countermand.saga.audit.database import LogTables, open_database
-from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trusted_keys
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
+from countermand.saga.model.errors import AuditError
 from countermand.saga.records.store import Records
 from countermand.settings import Settings
 

@@ -1,29 +1,35 @@
 """Connecting to Temporal."""
 
 import asyncio
+import base64
+import hashlib
+import ssl
+from datetime import timedelta
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client, Plugin
 from temporalio.converter import DataConverter
 from temporalio.envconfig import ClientConfig, ClientConnectConfig
 from temporalio.plugin import SimplePlugin
 from temporalio.runtime import Runtime
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCError, RPCStatusCode, TLSConfig
 
-from countermand.payloads.converter import data_converter
+from countermand.payloads.converter import data_converter, storage_in
 from countermand.payloads.encryption import load_cipher
-from countermand.payloads.folder import storage_in
-from countermand.runtime.connection_problems import describe_problem
-from countermand.runtime.embedded.endpoints import Endpoints
+from countermand.runtime.embedded.endpoints import Endpoints, access_secret
+from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.errors import TemporalUnreachable
-from countermand.saga.model.serving import ToolsetInterceptor
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.model.types import SagaOptions
 from countermand.settings import Settings
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import silent_runtime
 
 _CONNECT_DEADLINE = 5.0
 _RETRY_AFTER = 0.1
+
+_DEADLINE = 3.0
 
 
 async def connect(
@@ -120,3 +126,64 @@ async def _connect(
     except (RuntimeError, TimeoutError) as error:
         raise TemporalUnreachable(await describe_problem(host, profile.get("tls", False))) from error
     return client
+
+
+# Why a connection to Temporal failed. The SDK reports most causes as the same error.
+
+
+async def describe_problem(address: str, tls: TLSConfig | bool) -> str:
+    """Connect again without the SDK, and return what fails and how to fix it.
+
+    Args:
+        address: Temporal's address, host:port.
+        tls: The settings of the failed connection.
+    """
+    host, _, port = address.rpartition(":")
+    config = tls if isinstance(tls, TLSConfig) else TLSConfig()
+    try:
+        authorities = config.server_root_ca_cert
+        context = ssl.create_default_context(cadata=authorities.decode() if authorities else None) if tls else None
+        async with asyncio.timeout(_DEADLINE):
+            _, writer = await asyncio.open_connection(
+                host.strip("[]"), int(port), ssl=context, server_hostname=(config.domain or None) if tls else None
+            )
+        writer.transport.abort()
+    except ssl.SSLCertVerificationError as error:
+        return (
+            f"Temporal's certificate at {address} is not trusted ({error.verify_message}): set "
+            "TEMPORAL_TLS_SERVER_CA_CERT_PATH to its authority, or TEMPORAL_TLS_SERVER_NAME to the name it is for"
+        )
+    except ssl.SSLError as error:
+        return f"TLS fails at {address} ({error.reason}): does the server use TLS, and are the certificates in PEM?"
+    except OSError:
+        return f"Temporal does not respond at {address}: start it, or set COUNTERMAND_TEMPORAL_HOST"
+    if tls:
+        return (
+            f"Temporal at {address} closes the connection: set TEMPORAL_TLS_CLIENT_CERT_PATH and "
+            "TEMPORAL_TLS_CLIENT_KEY_PATH to a client certificate that it accepts"
+        )
+    return f"the server at {address} does not respond as Temporal: if it requires TLS, set TEMPORAL_TLS=true"
+
+
+# The key with which the user of embedded servers signs decisions about approvals and residuals.
+#
+# Every user of a machine can send updates to its embedded Temporal server. So a saga that is started there accepts only
+# decisions signed with a key from the state folder.
+
+
+def load_approver(settings: Settings) -> LocalSigner | None:
+    """The key; None for your own Temporal server, which authenticates its clients itself."""
+    if not settings.embedded:
+        return None
+    seed = hashlib.sha256(f"approvals {access_secret(settings.state_folder)}".encode()).digest()
+    return LocalSigner(Ed25519PrivateKey.from_private_bytes(seed))
+
+
+def options_of(settings: Settings) -> SagaOptions:
+    """The options of sagas that a command starts."""
+    approver = load_approver(settings)
+    return SagaOptions(
+        max_attempts=settings.max_activity_retries,
+        heal_for=timedelta(hours=settings.heal_hours),
+        approver=base64.b64encode(approver.public).decode() if approver else "",
+    )

@@ -17,15 +17,20 @@ from countermand.agents.swarm.state import SwarmState
 from countermand.cache.connection import Connection, RedisUnavailable
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.saga.audit.salts import Salts
-from countermand.saga.history.ledgers import describe_workflow
-from countermand.saga.history.requests import bounded_gather, if_found
-from countermand.saga.history.search_attributes import SAGA_STATE, owner_in, owner_query
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.audit.log import Salts
+from countermand.saga.history.requests import (
+    SAGA_STATE,
+    bounded_gather,
+    if_found,
+    owner_in,
+    owner_query,
+    read_start_input,
+)
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import AUDIT, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import Frozen, Principal
-from countermand.saga.model.workflow_ids import AUDIT, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.sagas import read_recorded_saga
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from langgraph.checkpoint.base import BaseCheckpointSaver  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
 from temporalio import activity
 from temporalio.plugin import SimplePlugin
@@ -15,51 +15,42 @@ from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.step_feed import step_watcher
+from countermand.agents.context.session_cache import step_watcher
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
-from countermand.agents.swarm.batch_pages import read_page
-from countermand.agents.swarm.line_results import read_end
+from countermand.agents.swarm.lines import read_end, read_page
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.team.packs import Pack
+from countermand.agents.turn.messages import result_of_turn
 from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.result import result_of_turn
 from countermand.agents.turn.workflow import RUN_GRAPH, GraphTurn, RunInput, RunOutput
+from countermand.cache.connection import SharedRate
 from countermand.cache.context import ContextCache
-from countermand.cache.encoding import Cipher
 from countermand.cache.feed import Feed
-from countermand.cache.rate import SharedRate
+from countermand.cache.values import Cipher
 from countermand.payloads.converter import data_converter
-from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
-from countermand.runtime.empty_requests import EmptyRequests
-from countermand.runtime.initial_state import InitialState
+from countermand.runtime.interceptors import BlockedLoopWatch, EmptyRequests, InitialState
 from countermand.saga.actions import find_action
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.history.start_input import StoredData
-from countermand.saga.locks.service import LockService
-from countermand.saga.locks.workflow import LocksWorkflow
-from countermand.saga.model.serving import ToolsetInterceptor
-from countermand.saga.model.toolset import Toolset
-from countermand.saga.notifications.notifier import Notifier
+from countermand.saga.history.requests import StoredData
+from countermand.saga.locks.service import LockService, LocksWorkflow
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.notifications import Notifier
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
-from countermand.saga.records.append_activity import AuditWriter
-from countermand.saga.records.store import Records
-from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion
-from countermand.saga.recovery.janitor import Janitor
-from countermand.saga.recovery.late_results import hold_late_result
+from countermand.saga.records.store import AuditWriter, Records
+from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion, hold_late_result
+from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
-from countermand.saga.recovery.sweep import sweep_activity
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.telemetry.langsmith import LangSmithTurns
-from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
-from countermand.tools.builtin.toolset import BUILTIN
+from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 
 if TYPE_CHECKING:
     from countermand.agents.serving.teams import TeamRunner

@@ -15,20 +15,18 @@ from temporalio.worker import Interceptor
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.prices import load_prices
 from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.connection import Connection, ConnectionOptions, SharedRate
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.rate import SharedRate
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_audit_log, open_checkpoints
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.queues import Queues
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.toolset import Toolset
-from countermand.settings import Settings, rates_in
+from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import run_scripts_in
 from countermand.tools.sandbox.backends import BACKENDS

@@ -9,14 +9,12 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.conversation.state import SessionStatus
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact, Versioned
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.search_attributes import owner_query
+from countermand.saga.history.requests import if_found, owner_query
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.servers.access.mcp import caller
-from countermand.servers.access.owners import owner_of_saga
-from countermand.servers.access.users import Permission
+from countermand.servers.access.users import Permission, owner_of_saga
 
 VersionedT = TypeVar("VersionedT", bound=Versioned)
 

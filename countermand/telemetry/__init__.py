@@ -1,5 +1,5 @@
 """Traces and metrics. The public API is ``TracingPlugin``, for your own Temporal clients and workers."""
 
-from countermand._lazy import exports
+from countermand._imports import exports
 
 __getattr__, __all__ = exports(__name__, extra="telemetry")  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

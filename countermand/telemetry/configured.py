@@ -5,7 +5,7 @@ import os
 
 from temporalio.plugin import SimplePlugin
 
-from countermand._extras import ExtraMissing, needs_extra
+from countermand._imports import ExtraMissing, needs_extra
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

@@ -33,19 +33,18 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.agents.calls.details import agent_in
+from countermand.agents.calls.step import agent_in
 from countermand.agents.conversation.state import TurnTicket
 from countermand.agents.graphs.model_calls import answer_in, model_in
-from countermand.agents.models.finish_reasons import finish_of
+from countermand.agents.models.answers import finish_of
 from countermand.agents.models.names import reports_finish_reason
-from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import RunInput
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
+from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaReport, SagaState
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
-from countermand.saga.model.workflow_ids import saga_id_of
 
 _TRACER = "countermand"
 

@@ -3,6 +3,6 @@
 pytest finds the fixtures (``sagas``, ``replay``, ``saga_env``, ``script``, ``cassette``) by itself.
 """
 
-from countermand._lazy import exports
+from countermand._imports import exports
 
 __getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

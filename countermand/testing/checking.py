@@ -17,7 +17,7 @@ from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.recorder import RunInput
-from countermand.application.front_door import Countermand
+from countermand.application.client import Countermand
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport, SagaState
@@ -274,7 +274,10 @@ class _Checker:
             return await self._judge(step, run)
 
     async def _beside_others(self) -> Trial:
-        """It is no gap if the conversation can't commit three times, as when it takes the only seat."""
+        """Try the undo among other customers' orders.
+
+        It is no gap if the conversation can't commit three times, as when it takes the only seat.
+        """
         async with self._running(FaultPoint(Fault.OTHER_CUSTOMERS)) as run:
             customers: list[list[str]] = []
             states = [run.before]
@@ -344,7 +347,7 @@ class _Checker:
             why_not = f"{type(error).__name__}: {as_one_line(error)}"
         saga_ids = await run.end_sagas()
         for transaction in conversation.transactions if conversation else ():
-            self.undeclared |= transaction.ledger.undeclared
+            self.undeclared |= transaction.memo.undeclared
         for cause in filter(None, (run.reports[saga_id].cause for saga_id in saga_ids)):
             self.undeclared |= {*cause.undeclared}
             why_not = why_not or cause.message

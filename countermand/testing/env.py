@@ -15,14 +15,13 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import pack_of
-from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
 

@@ -16,12 +16,11 @@ from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand.agents.calls.activities import ToolActivities
+from countermand.agents.calls.engine import ToolActivities
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
-from countermand.saga.model.listed_effects import EffectStatus
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import AnyTool, EffectStatus
 from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
 from countermand.saga.model.values import load_recorded
 from countermand.testing.playing import ToolInterceptor, failure, input_of
@@ -98,7 +97,7 @@ class Write:
 
     @property
     def undo_call(self) -> StepContext:
-        """What its undo gets."""
+        """The context that the write's undo gets."""
         return self.call.model_copy(update={"key": f"{self.call.step_key}:undo"})
 
 

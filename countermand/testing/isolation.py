@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from countermand.application.front_door import Countermand
+from countermand.application.client import Countermand
 from countermand.saga.audit.keys import KEY_FILE, KEY_VARIABLE, create_development_key
 from countermand.settings import PREFIX, Settings
 from countermand.testing.servers import new_namespace

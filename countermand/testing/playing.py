@@ -30,11 +30,11 @@ from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.recorder import ModelCall, RecordedError, Recorder, RunInput, kept_answer, new_messages
-from countermand.agents.calls.transaction import Terms, Transaction
+from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
-from countermand.agents.models.generated_values import Replacements
-from countermand.agents.serving.entrypoints import as_chat_graph
-from countermand.application.front_door import Countermand
+from countermand.agents.models.cassette import Replacements
+from countermand.agents.serving.state import as_chat_graph
+from countermand.application.client import Countermand
 from countermand.application.loading import load_application
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.reports import SagaReport
@@ -200,16 +200,16 @@ class Conversation:
     async def play(self, inputs: Sequence[RunInput]) -> None:
         """Run the graph with each input, and answer its interrupts. Raises what a run raises."""
         own, left = cast("Wrapping", wrapping_of(self.graph)), deque(inputs)
-        terms = replace(own.terms, principal=self.principal or own.terms.principal)
-        wrapping = replace(own, terms=terms, on_rollback="raise", begin=self._begin)
+        options = replace(own.options, principal=self.principal or own.options.principal)
+        wrapping = replace(own, options=options, on_rollback="raise", begin=self._begin)
         graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None})
         config: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex, **inputs[0].configurable}}
         decided: list[object] = []
         while given := self._next_input(await graph.aget_state(config), left, decided):
             await graph.ainvoke(*given, config, context=self.context, _wrapping=wrapping)
 
-    def _begin(self, terms: Terms) -> Transaction:
-        transaction = cast("Wrapping", wrapping_of(self.graph)).begin(terms)
+    def _begin(self, options: TransactionOptions) -> Transaction:
+        transaction = cast("Wrapping", wrapping_of(self.graph)).begin(options)
         transaction.recorder = self.recorder
         self.transactions.append(transaction)
         return transaction

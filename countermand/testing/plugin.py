@@ -18,7 +18,7 @@ import pytest
 
 if TYPE_CHECKING:
     from countermand.agents.models.scripted import ScriptStep
-    from countermand.application.front_door import Countermand
+    from countermand.application.client import Countermand
     from countermand.saga.model.toolset import Toolset
     from countermand.testing.env import SagaEnv
 
@@ -61,7 +61,7 @@ def _offline_models() -> Generator[None]:
 @pytest.fixture(scope="session")
 def toolset() -> "Toolset":
     """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
-    from countermand.agents.team.loading import load_tools
+    from countermand.agents.team.packs import load_tools
     from countermand.settings import Settings
 
     return load_tools(Settings().tools)
@@ -74,7 +74,7 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
     The file may import the object, a graph that it has wrapped, or a module with one of these.
     """
     from countermand.agents.graphs.wrap import wrapping_of
-    from countermand.application.front_door import Countermand
+    from countermand.application.client import Countermand
     from countermand.testing.isolation import isolated
 
     values: list[object] = [*vars(cast("Any", request).module).values()]

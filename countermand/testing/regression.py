@@ -27,11 +27,11 @@ from typing_extensions import override
 
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.ledger import Position
+from countermand.agents.calls.memo import Position
 from countermand.agents.calls.recorder import RecordedRuns, Recorder, ToolCall, for_recording, results_of
 from countermand.agents.calls.step import running_tool
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.application.front_door import Countermand
+from countermand.application.client import Countermand
 from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
 from countermand.saga.model.activity_inputs import (
     REFUSED,
@@ -44,7 +44,7 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.errors import ToolError, ToolRefused
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, JsonObject, Outcome, Principal, ProbeAnswer, StepContext
 from countermand.saga.model.values import EXACT_VALUE, load
@@ -457,7 +457,7 @@ class _RecordedProviders(ToolInterceptor):
         return answers[0] if answers else await super().around(given, inner)
 
     def _answer(self, given: ExecuteActivityInput) -> Iterator[object]:
-        """Nothing if the activity may run."""
+        """Yield the recorded output of an activity, or nothing if the activity may really run."""
         info, player = activity.info(), self._player
         step, (tool, _, kind) = STEP_ID.match(info.activity_id), info.activity_type.rpartition(".")
         if step and step["undo"]:

@@ -24,14 +24,13 @@ from temporalio.client import Client, Plugin
 from temporalio.runtime import Runtime
 from temporalio.testing import WorkflowEnvironment
 
-from countermand._extras import install_command
-from countermand.agents.team.loading import load_tools
-from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.process import START_DEADLINE, watched_group
+from countermand._imports import install_command
+from countermand.agents.team.packs import load_tools
+from countermand.runtime.embedded.endpoints import EmbeddedError
 from countermand.runtime.embedded.programs import find_temporal
-from countermand.runtime.embedded.servers import LOW_LATENCY
+from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime

@@ -9,7 +9,8 @@ from countermand.cli.main import app
 
 PACKAGES = (
     "countermand",
-    *(f"countermand.{name}" for name in ("tools.sql", "tools.files", "testing", "operations", "telemetry")),
+    *(f"countermand.{name}" for name in ("saga", "tools", "agents", "cache", "testing", "operations", "telemetry")),
+    *(f"countermand.tools.{name}" for name in ("sql", "files")),
     *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
 )
 

@@ -15,9 +15,9 @@ from pydantic import (
     model_validator,
 )
 
-from countermand.saga.model.ijson import canonical
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.types import ANONYMOUS, Effect, Frozen, OnBehalfOf, Outcome
+from countermand.saga.model.values import canonical
 
 HAS_LOG = "countermand.has_audit_log"
 """The extern function that a worker with an audit log offers to its workflows."""

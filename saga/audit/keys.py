@@ -18,7 +18,7 @@ from pydantic import Field, ValidationError
 
 from countermand._private_files import make_private_folder
 from countermand.saga.audit.chain import Signer
-from countermand.saga.audit.errors import AuditError
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import Frozen
 
 KEY_VARIABLE = "COUNTERMAND_AUDIT_KEY"

@@ -1,30 +1,52 @@
 """Appends to the log: each append adds one receipt as a leaf and one signed head. Idempotent by saga and content."""
 
+import logging
+import os
+import secrets
+import shlex
+import subprocess
 import threading
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from sqlalchemy import Connection, bindparam, func, insert, select
+from pydantic import ValidationError
+from sqlalchemy import Connection, bindparam, delete, func, insert, select
 
 from countermand.saga.audit.chain import (
     Receipt,
     RecordSeal,
     TreeHead,
     canonical_json,
+    completed_by,
     content_hash,
+    leaf_hash,
+    nodes_of,
+    range_hash,
     sha256,
     sign_head,
     sign_receipt,
     to_record,
 )
-from countermand.saga.audit.database import EntryRow, HeadRow, LogTables, NodeRow, ReceiptRow, open_database, writing
+from countermand.saga.audit.database import (
+    EntryRow,
+    HeadRow,
+    LogTables,
+    NodeRow,
+    ReceiptRow,
+    SaltRow,
+    SaltTables,
+    fetch_nodes,
+    open_database,
+    truncate_journal,
+    writing,
+)
 from countermand.saga.audit.entries import Entry, SagaEntries
-from countermand.saga.audit.heads import publish_head, show_to_witness
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, Signer, load_signer, trusted_keys
-from countermand.saga.audit.merkle import completed_by, leaf_hash, nodes_of, range_hash
-from countermand.saga.audit.reader import fetch_nodes
-from countermand.saga.audit.salts import Salts
+from countermand.saga.model.errors import AuditError
+
+_SALT_BYTES = 32
+_SALT = select(SaltRow.salt).filter_by(saga=bindparam("saga"))
 
 LOG_FILE = "audit.db"
 SALTS_FILE = "audit-salts.db"
@@ -39,6 +61,49 @@ _SIZE = select(func.max(HeadRow.size))
 
 RecordWriter = Callable[[Connection, int], RecordSeal]
 """Writes a saga's record in the transaction of the receipt at that leaf, and returns what the receipt is to sign."""
+
+WITNESS_TIMEOUT = 10
+"""Seconds."""
+
+_log = logging.getLogger(__name__)
+
+
+# The sagas' salts, stored apart from the log. Deleting a salt makes its saga's digests unprovable for good.
+
+
+class Salts:
+    """One random salt per saga, in a database given by path (SQLite) or SQLAlchemy URL.
+
+    If a forgotten saga is amended later, it gets a new salt; its earlier digests stay unprovable.
+    """
+
+    def __init__(self, where: str | Path, *, create: bool = True) -> None:
+        self._engine = open_database(where, SaltTables, create=create)
+
+    def find(self, saga_id: str) -> bytes | None:
+        """The saga's salt; None if it has none or was forgotten."""
+        with self._engine.connect() as connection:
+            return connection.scalar(_SALT, {"saga": saga_id})
+
+    def get_or_create(self, saga_id: str) -> bytes:
+        """The saga's salt; concurrent callers get the same one."""
+        with writing(self._engine) as connection:
+            known = connection.scalar(_SALT, {"saga": saga_id})
+            if known is None:
+                known = secrets.token_bytes(_SALT_BYTES)
+                connection.execute(insert(SaltRow), {"saga": saga_id, "salt": known})
+            return known
+
+    def forget(self, saga_id: str) -> bool:
+        """Delete the saga's salt. Returns whether it had one."""
+        with writing(self._engine) as connection:
+            deleted = connection.execute(delete(SaltRow).where(SaltRow.saga == saga_id)).rowcount > 0
+        truncate_journal(self._engine)
+        return deleted
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._engine.dispose()
 
 
 class AuditLog:
@@ -179,3 +244,51 @@ class AuditLog:
         head = sign_head(leaf + 1, root, time=now, signer=self._signer)
         connection.execute(insert(HeadRow), {"size": head.size, "body": canonical_json(head).decode()})
         return head
+
+
+# Published tree heads: a file that the log's writer can only append to reveals truncation, rollback and forks.
+
+
+def publish_head(path: Path, head: TreeHead) -> None:
+    """Append a head to the file, one per line. A single write, so several processes may publish to one file."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    try:
+        os.write(descriptor, canonical_json(head) + b"\n")
+    finally:
+        os.close(descriptor)
+
+
+def show_to_witness(command: str, head: TreeHead) -> None:
+    """Run a command with the head as JSON on its standard input, to keep it where the log's writers can't change it.
+
+    A failure is only logged: every later head also covers the leaves before it.
+    """
+    try:
+        subprocess.run(  # noqa: S603 - the operator's own command
+            shlex.split(command),
+            input=canonical_json(head) + b"\n",
+            capture_output=True,
+            timeout=WITNESS_TIMEOUT,
+            check=True,
+        )
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        _log.warning("the witness of the audit log failed for the head of size %s: %s", head.size, error)
+
+
+def read_heads(path: Path) -> tuple[TreeHead, ...]:
+    """The heads in a file.
+
+    Raises:
+        AuditError: The file can't be read, or a line is not a signed head; the message names the line.
+    """
+    try:
+        lines = path.read_bytes().splitlines()
+    except OSError as error:
+        raise AuditError(f"{path}: {error.strerror}") from error
+    heads: list[TreeHead] = []
+    for number, line in enumerate(lines, start=1):
+        try:
+            heads.append(TreeHead.model_validate_json(line))
+        except ValidationError as error:
+            raise AuditError(f"{path}, line {number}: not a signed head: {error.errors()[0]['msg']}") from error
+    return tuple(heads)

@@ -18,8 +18,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, ModelRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import HAS_ENDED, ApplicationSaga
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.transaction import STATUS
 

@@ -2,11 +2,118 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+
+from temporalio import workflow
+from temporalio.exceptions import ActivityError
 
 from countermand.saga.driven.messages import ModelDecision, ModelRequest
-from countermand.saga.model.usage import Usage, measure_usage
-from countermand.saga.policy.budget_keeper import BudgetKeeper
+from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.policy import in_minor_units
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
+from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.usage import Budget, ExtendModelBudget, ModelBudgets, Usage, Used, measure_usage
+from countermand.saga.policy.calls import Call, Caller
+from countermand.saga.policy.daily_limits import LimitsInput
 from countermand.saga.policy.guard import Guard
+
+# Budgets for the model calls of a turn: once one is used up, the turn waits until a person allows more.
+
+
+@dataclass
+class BudgetKeeper:
+    """Counts what the model calls of one turn use, and asks before a call that a budget does not cover.
+
+    Attributes:
+        in_session: What the session has used since its budget was last extended.
+        in_day: The same for the tenant's day, as of the last call; None before the first one.
+        extensions: How often the session's budget was extended.
+        day: The day in which the turn began.
+    """
+
+    budgets: ModelBudgets
+    guard: Guard
+    in_session: Used
+    in_day: Used | None = None
+    extensions: int = 0
+    day: date = field(default_factory=lambda: workflow.now().date())
+
+    async def admit_call(self, agent: str) -> None:
+        """Wait for a person's approval if a budget is used up.
+
+        Raises:
+            SagaFailed: It was not given, or the saga was stopped meanwhile.
+        """
+        if self.guard.saga.pivoted or self.guard.saga.state is not SagaState.OPEN:
+            # A saga that can't be undone is completed, and the user receives the report.
+            return
+        if self.budgets.session.is_used_up(self.in_session):
+            await self._ask(agent, "session", self.budgets.session, self.in_session)
+            self.in_session, self.extensions = Used(), self.extensions + 1
+        if self.budgets.day == Budget():
+            return
+        if self.in_day is None:
+            self.in_day = await self._count_in_day(Used())
+        if self.budgets.day.is_used_up(self.in_day):
+            await self._ask(agent, "day", self.budgets.day, self.in_day)
+            self.in_day = Used()
+
+    def count_in_session(self, model: str, usage: Usage) -> Used:
+        """Count a model call in the session, and return what it has used.
+
+        Raises:
+            SagaFailed: It has no price in a budget's currency.
+        """
+        cost = usage.cost
+        money = {cost.currency: in_minor_units(cost.amount, cost.currency)} if cost else {}
+        used = Used(tokens=usage.input_tokens + usage.output_tokens, money=money)
+        for budget in (self.budgets.session, self.budgets.day):
+            if used.tokens and budget.money is not None and budget.money.currency not in money:
+                currency = budget.money.currency.upper()
+                why = (
+                    f"{model} has no price in {currency}, which a budget needs: add it to COUNTERMAND_MODEL_PRICES "
+                    "(list prices need the extra 'prices')"
+                )
+                raise SagaFailed(Cause(kind=CauseKind.INVALID, message=why))
+        if self.budgets.session != Budget():
+            self.in_session = self.in_session.plus(used)
+        return used
+
+    async def count_in_day(self, used: Used) -> None:
+        """Count a model call in the tenant's day. Raises ``SagaFailed`` if the saga was stopped meanwhile."""
+        if self.budgets.day != Budget():
+            self.in_day = await self._count_in_day(used)
+
+    async def _ask(self, agent: str, scope: str, budget: Budget, used: Used) -> None:
+        args = ExtendModelBudget(
+            budget=f"{budget} per {scope}",
+            used=str(used),
+            tenant=self.guard.saga.principal.tenant,
+            day=self.day if scope == "day" else None,
+        )
+        call = Call(served_tools()["extend_model_budget"], args.model_dump(mode="json"), Caller(agent))
+        why = f"the budget of {args.budget} for model calls is used up"
+        try:
+            await self.guard.run(self.guard.admit(call, ask=f"budget.{scope}"))
+        except (ToolRefused, ToolUnavailable) as error:
+            message = f"{why}, and {str(error).removeprefix('not run: ')}"
+            raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=message)) from error
+
+    async def _count_in_day(self, used: Used) -> Used:
+        try:
+            return await workflow.execute_activity(
+                "count_model_use",
+                result_type=Used,
+                args=[LimitsInput(tenant=self.guard.saga.principal.tenant, day=self.day), used],
+                summary="count the model call in the tenant's day",
+                start_to_close_timeout=timedelta(seconds=10),
+                # The call was made, and counts, even if the turn is cancelled now.
+                cancellation_type=workflow.ActivityCancellationType.ABANDON,
+            )
+        except ActivityError as error:
+            cause = Cause(kind=CauseKind.UNKNOWN, message=f"a model call could not be counted: {error.cause or error}")
+            raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error
 
 
 class ModelLog:

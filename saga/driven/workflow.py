@@ -9,11 +9,12 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
-from countermand.saga.driven.described import AnyObject, DescribedTool
 from countermand.saga.driven.messages import (
     UNDECLARED,
+    AnyObject,
     CallDetails,
     CallRequest,
+    DescribedTool,
     Ended,
     EndRequest,
     ModelRequest,
@@ -27,22 +28,20 @@ from countermand.saga.driven.messages import (
 )
 from countermand.saga.driven.model_log import ModelLog
 from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.slim_steps import repeated_steps
+from countermand.saga.execution.journal import repeated_steps
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
+from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState
-from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
-from countermand.saga.policy.dry_run import DryRun
-from countermand.saga.policy.guard import Guard
-from countermand.saga.policy.overlaps import Deferred
-from countermand.saga.policy.script import ScriptPlan, ScriptRunner, checking_ids
+from countermand.saga.policy.guard import Deferred, Guard
+from countermand.saga.policy.script import DryRun, ScriptPlan, ScriptRunner, checking_ids
 from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
 
@@ -234,7 +233,10 @@ class ApplicationSaga:
                 await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
 
     async def _answer_requests(self) -> None:
-        """A commit is answered by the workflow task that records it, and that also schedules its audit entries."""
+        """Once the saga is decided and no request runs, publish how it has ended.
+
+        A commit is answered by the workflow task that records it, which also schedules its audit entries.
+        """
 
         def is_decided() -> bool:
             return self._is_closed or (self._end is not None and self._saga.state is SagaState.COMMITTED)
@@ -406,7 +408,7 @@ class ApplicationSaga:
             self._alone.discard(identity)
 
     async def _simulate(self, request: CallRequest, details: CallDetails) -> JsonObject | None:
-        """In a dry run, the result of a call that is not made."""
+        """Return a made-up result for a call that a dry run skips; None if the call has to be made."""
         if self._dry_run is None:
             return None
         call = await self._prepare(request, details)
@@ -417,7 +419,7 @@ class ApplicationSaga:
         return result if isinstance(result, dict) else {}
 
     async def _run_script(self, request: CallRequest, details: CallDetails) -> JsonObject:
-        """Its steps run on any process of the application, so that it outlives the one that has sent it."""
+        """Run a model's script. Any process of the application runs its steps, so it outlives its sender."""
 
         def detach(step: Step) -> None:
             step.call = step.call.model_copy(update={"request": request.id, "context": details.context})

@@ -1,7 +1,7 @@
 """Runs a saga's steps and undoes them. Begin with ``executor``; its state is a ``ledger`` of ``step`` objects.
 
-- Forward: ``step_runner`` takes a step to one of its ``outcomes``, with ``step_locks`` and ``outbox``.
-- Pending steps: ``wait`` and ``completion_handler``.
-- Backward: ``rollback`` runs each ``undo`` in order; ``residuals`` finishes the rest, with ``healing`` and ``alerts``.
-- ``activity_calls`` leaves the workflow. ``activities``, ``evidence`` and ``late_attempts`` run in the worker.
+- Forward: ``step_runner`` takes a step to its outcome, and ``step_locks`` takes its locks.
+- Backward: the executor runs each ``undo`` in reverse order, and ``residuals`` finishes those that have to wait.
+- ``activity_calls`` leaves the workflow. ``activities`` and ``evidence`` run in the worker.
+- ``journal`` collects the audit entries, and ``resets`` continues a saga that an operator has set back.
 """

@@ -11,11 +11,10 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.environment import check_environment
-from countermand.saga.execution.evidence import undo_on_evidence, verified_undo
-from countermand.saga.execution.late_attempts import LateAttempts
+from countermand.saga.execution.activity_calls import LateAttempts
+from countermand.saga.execution.evidence import check_environment, undo_on_evidence, verified_undo
 from countermand.saga.history.closed import read_closed
-from countermand.saga.history.ledgers import read_left_out
+from countermand.saga.history.runs import read_left_out
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     UNAVAILABLE,
@@ -32,11 +31,10 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
 )
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
-from countermand.saga.model.idempotency_keys import execution_of
-from countermand.saga.model.ijson import well_formed, well_formed_texts
+from countermand.saga.model.ids import execution_of
 from countermand.saga.model.masking import masked_refusal
-from countermand.saga.model.money import Money
 from countermand.saga.model.pending import StillPending
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
@@ -49,7 +47,7 @@ from countermand.saga.model.types import (
     Probed,
     StepContext,
 )
-from countermand.saga.model.values import UNRECORDED, check_result, load, load_recorded
+from countermand.saga.model.values import UNRECORDED, check_result, load, load_recorded, well_formed, well_formed_texts
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -72,7 +70,7 @@ Activity = Callable[..., Any]
 
 
 class Unrecordable(ValueError):
-    """No payload can carry a result, or it could not be read back. A retry would change nothing."""
+    """A result can't be stored in a payload, or could not be read back. A retry would change nothing."""
 
 
 def activities_of(

@@ -1,7 +1,6 @@
 """The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes."""
 
-import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 
 from temporalio import workflow
@@ -28,17 +27,28 @@ from countermand.saga.audit.entries import (
     digest,
 )
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.ids import AUDIT
+from countermand.saga.model.in_workflow import recorded_answer, uninterrupted
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
-from countermand.saga.model.types import ANONYMOUS, Outcome, Principal
-from countermand.saga.model.workflow_ids import AUDIT
+from countermand.saga.model.sizes import (
+    CARRIED_BYTES,
+    HISTORY_BYTES,
+    HISTORY_EVENTS,
+    IN_FLIGHT_BYTES,
+    LARGEST_MAX_BYTES,
+    MAX_STEPS,
+    json_bytes,
+    over_limit,
+)
+from countermand.saga.model.types import ANONYMOUS, LeftOut, Outcome, Principal
 
 _APPEND_TIMEOUT = timedelta(seconds=2)
 """How long a saga's result waits for the log, at most."""
+
+_REPEATED_BYTES = 128_000
 
 
 class Journal:
@@ -119,7 +129,7 @@ class Journal:
         why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}
         self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
         submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
-        await uninterrupted(asyncio.create_task(_append(submitted, record())))
+        await uninterrupted(_append(submitted, record()))
 
     def _add(self, kind: type[Entry], actor: str, step: Step | None = None, /, **fields: object) -> None:
         if self._enabled:
@@ -169,3 +179,82 @@ def result_digest(step: Step | RecordedStep) -> str | None:
     if step.left_out is not None:
         return step.left_out.result
     return None if step.result is None else digest(step.result)
+
+
+# Limits that keep a saga's workflow able to send its next command, and leave its history room for the undos.
+
+
+class InFlight:
+    """Bounds the bytes of arguments that running calls have: calls that start together travel in one message."""
+
+    def __init__(self) -> None:
+        self._bytes: dict[Step, int] = {}
+
+    async def acquire(self, step: Step) -> None:
+        """Wait until a call may be sent. Raises ``CancelledError`` if it is cancelled first."""
+        size = json_bytes(step.args)
+        # All waiting calls wake up when there is room for one of them.
+        while not self._fits(size):
+            await workflow.wait_condition(lambda: self._fits(size))
+        self._bytes[step] = size
+
+    def release(self, step: Step) -> None:
+        """Free the bytes of a call that has ended, and its probe too."""
+        self._bytes.pop(step, None)
+
+    def _fits(self, size: int) -> bool:
+        return not self._bytes or sum(self._bytes.values()) + size <= IN_FLIGHT_BYTES
+
+
+def too_large(step: Step) -> str | None:
+    """Why a call's arguments are too large to be sent; None if they are not."""
+    return over_limit("argument", json_bytes(step.args), min(step.tool.max_bytes, LARGEST_MAX_BYTES))
+
+
+def limit_reached(steps: int) -> str | None:
+    """Why a saga that has ``steps`` steps may take no other one: its history might not have room to undo them."""
+    info = workflow.info()
+    size, events = info.get_current_history_size(), info.get_current_history_length()
+    why = None
+    if steps >= MAX_STEPS:
+        why = f"it has {steps} steps, and a saga may have {MAX_STEPS}"
+    elif size >= HISTORY_BYTES:
+        why = f"its history has {size:,} bytes, and may have {HISTORY_BYTES:,} while it takes steps"
+    elif events >= HISTORY_EVENTS:
+        why = f"its history has {events:,} events, and may have {HISTORY_EVENTS:,} while it takes steps"
+    return f"the saga is full: {why}" if why is not None else None
+
+
+# Steps passed from one workflow to another, without the payloads that would exceed Temporal's size limits.
+
+
+def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[RecordedStep, ...]:
+    """The steps, in order. Those that exceed the budget lose arguments and result, which the saga's histories have.
+
+    Args:
+        steps: The steps; one that is slim already stays slim.
+        budget: Bytes of JSON for the arguments and results of all steps together.
+    """
+    carried: list[RecordedStep] = []
+    for step in steps:
+        size = json_bytes(step.args) + (0 if step.result is None else json_bytes(step.result))
+        if size > budget:
+            left_out = LeftOut(args=args_digest(step), result=result_digest(step))
+            carried.append(step.model_copy(update={"args": {}, "result": None, "left_out": left_out}))
+        else:
+            budget -= size
+            carried.append(step)
+    return tuple(carried)
+
+
+def repeated_steps(steps: Iterable[Step]) -> tuple[RecordedStep, ...]:
+    """The steps that got an earlier result by ``once_per``. No history has them, but a repeated request needs them."""
+    return slim((step.recorded() for step in steps if step.was_done_before), _REPEATED_BYTES)
+
+
+def same_call(step: Step, other: Step) -> bool:
+    """Whether two runs' steps are the same call: same number, tool and arguments."""
+    if step.left_out is None and other.left_out is None:
+        return (step.no, step.tool.name, step.args) == (other.no, other.tool.name, other.args)
+    named = (step.no, step.tool.name, args_digest(step))
+    return named == (other.no, other.tool.name, args_digest(other))

@@ -1,19 +1,21 @@
 """The saga's ledger: what the parts of the executor share while the saga runs."""
 
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 
 from temporalio import workflow
+from temporalio.exceptions import ApplicationError
 
-from countermand.saga.execution.completion_handler import CompletionHandler
-from countermand.saga.execution.journal import Journal
-from countermand.saga.execution.metrics import measure_ending
-from countermand.saga.execution.slim_steps import repeated_steps, slim
-from countermand.saga.execution.step import Step
+from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
+from countermand.saga.execution.journal import Journal, repeated_steps, slim
+from countermand.saga.execution.step import Step, Wait
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.closed import ClosedSaga
-from countermand.saga.history.search_attributes import publish_state
+from countermand.saga.history.requests import publish_state
 from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.reports import (
     UNFINISHED,
     Cause,
@@ -24,10 +26,15 @@ from countermand.saga.model.reports import (
     SagaState,
 )
 from countermand.saga.model.types import Effect, JsonObject, Outcome, Principal, SagaOptions
-from countermand.saga.model.workflow_ids import REQUEST
 
 _RECORD_BYTES = 128_000
 """Of arguments and results in the append's input, which also has the entries; it reads the others from history."""
+
+NOT_YET, NOT_AWAITED, INVALID = "NotYet", "NotAwaited", "InvalidCompletion"
+"""Why a completion is rejected: its step is busy, does not wait for it, or will never take it."""
+
+_MAX_HINTS = 200
+"""Later hints are left to the regular checks, so that they can't fill the history."""
 
 
 class Ledger:
@@ -91,7 +98,10 @@ class Ledger:
         await self.journal.close(report, partial(self._record, report))
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
-        """None if the saga only read, or committed no effect. A claim needs a record, and is deleted with it."""
+        """Build the saga's record, or return None if the saga only read or committed no effect.
+
+        A ``once_per`` claim needs a record, and is deleted with it.
+        """
         effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
         if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect or step.claims for step in effects):
             return None
@@ -121,3 +131,74 @@ class Ledger:
             if step.no == cause.step_no or (gave_up and step.failure and step.failure.kind is not CauseKind.CANCELLED)
         ]
         return failed[-1].tool.name if failed else None
+
+
+# Takes completions in whichever workflow waits for a step. One that it rejects leaves no event.
+
+
+def check_signature(completion: Completion, approver: str) -> None:
+    """Raise ``ApplicationError`` unless a completion is signed as its saga requires. A hint decides nothing."""
+    if completion.status != "changed" and not is_signed(completion.signed_content(), completion.signature, approver):
+        raise ApplicationError(f"{NOT_SIGNED} 'countermand saga complete'", type=INVALID, non_retryable=True)
+
+
+def check_reference(completion: Completion, reference: str | None) -> None:
+    """Raise ``ApplicationError`` if a completion names another request than its step has made."""
+    if reference is not None and completion.reference not in {None, reference}:
+        message = f"{completion.key} has another reference than {completion.reference!r}"
+        raise ApplicationError(message, type=INVALID, non_retryable=True)
+
+
+class CompletionHandler:
+    """The update ``countermand.complete``."""
+
+    def __init__(self, steps: Callable[[], Sequence[Step]], approver: str) -> None:
+        self._steps, self._approver, self._hints = steps, approver, 0
+
+    def register(self) -> None:
+        """Serve the update from now on."""
+        workflow.set_update_handler(COMPLETE, self._complete, validator=self._check)
+
+    def _complete(self, delivery: Delivery) -> bool:
+        step, wait = self._awaiting(delivery.completion)
+        if delivery.completion.status == "changed":
+            wait.hinted = True
+            self._hints += 1
+        else:
+            wait.delivery, wait.listening = delivery, False
+        if wait.pending.undo:
+            # After its deadline, it was left to a person.
+            step.compensation = Compensation.PENDING
+        return True
+
+    def _check(self, delivery: Delivery) -> None:
+        check_signature(delivery.completion, self._approver)
+        check_reference(delivery.completion, self._awaiting(delivery.completion)[1].pending.reference)
+
+    def _awaiting(self, completion: Completion) -> tuple[Step, Wait]:
+        step = next((step for step in self._steps() if step.call.step_key == str(step_of(completion))), None)
+        if step is not None and (completion.status != "changed" or self._hints < _MAX_HINTS):
+            if step.wait and step.wait.listening and step.wait.pending.key == completion.key:
+                return step, step.wait
+            running = step.task is not None and not step.task.done()
+            if step.compensation is Compensation.PENDING if completion.undo else running:
+                raise ApplicationError("its step is busy", type=NOT_YET)
+        raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
+
+
+# The metrics of sagas, by Temporal's meter, which records nothing while a history is replayed.
+
+
+def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:
+    """Count a saga that has ended, and measure its rollback."""
+    meter = workflow.metric_meter().with_additional_attributes({"state": state})
+    meter.create_counter("countermand_sagas", "Sagas that have ended, by state.").add(1)
+    if rollback_began is not None:
+        rollback = meter.create_histogram_timedelta("countermand_rollback", "From the first undo to the saga's end.")
+        rollback.record(workflow.now() - rollback_began)
+
+
+def count_undo(step: Step) -> None:
+    """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it is left to heal."""
+    undos = workflow.metric_meter().create_counter("countermand_undos", "Undos that have ended, by tool and outcome.")
+    undos.add(1, {"tool": step.tool.name, "outcome": step.compensation})

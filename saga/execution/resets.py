@@ -6,17 +6,17 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.journal import same_call, slim
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.slim_steps import same_call, slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.ledgers import all_steps, describe_workflow
+from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.in_workflow import recorded_answer
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Outcome
-from countermand.saga.model.workflow_ids import RECOVER
 
 
 def first_reached_after_reset(point: str) -> bool:

@@ -1,6 +1,7 @@
 """Finishes a rollback after its caller got an answer: retries undos, makes second checks, and waits for operators."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
@@ -10,9 +11,7 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError, FailureError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
-from countermand.saga.execution.alerts import SLOW, SLOW_AFTER, alert_needs_attention, alert_slow_rollback
-from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.metrics import measure_ending
+from countermand.saga.execution.ledger import Ledger, measure_ending
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import (
     check_again,
@@ -22,13 +21,22 @@ from countermand.saga.execution.undo import (
     undo_step,
     waiting_undos,
 )
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import publish_state
+from countermand.saga.history.requests import publish_state
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.ijson import canonical
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState, can_go_forward
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.reports import (
+    Cause,
+    CauseKind,
+    Compensation,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+)
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Text
+from countermand.saga.model.values import canonical
+from countermand.saga.notifications import Notification, notify, this_hour
 
 SETTLED = "countermand.settled"
 """The signal that tells a saga's conversation how its rollback has ended."""
@@ -37,6 +45,14 @@ FINISHED = "countermand.finished"
 """The update by which an application says that the run of a saga that had stopped has now reached its end."""
 
 _OPERATOR_WAITS = timedelta(seconds=10)
+
+SLOW_AFTER = timedelta(minutes=5)
+"""A rollback that still retries an undo after this time is slow."""
+
+SLOW = "countermand.slow"
+"""In the memo of a saga's residuals while their rollback is slow. An undo that is pending at its provider is not."""
+
+_WHY = {ResidualStatus.IN_DOUBT: "is in doubt", ResidualStatus.FAILED: "could not be undone"}
 
 
 class Choice(StrEnum):
@@ -112,7 +128,7 @@ class ResidualsInput(Frozen):
     saga_id: str
     cause: Cause | None
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
-    mended: SagaState = Field(default=SagaState.COMPENSATED, description="The saga's state once all are resolved.")
+    final_state: SagaState = Field(default=SagaState.COMPENSATED, description="The saga's state once all are resolved.")
     options: SagaOptions = SagaOptions()
 
 
@@ -130,7 +146,7 @@ class ResidualsReport(Frozen):
 
 @workflow.defn(name="ResidualsWorkflow")
 class ResidualsWorkflow:
-    """Holds a saga's residuals. Ends as ``mended`` if all were resolved, ``committed`` if they were accepted."""
+    """Holds a saga's residuals. Ends as ``final_state`` if all were resolved, ``committed`` if they were accepted."""
 
     @workflow.init
     def __init__(self, start: ResidualsInput) -> None:
@@ -152,7 +168,7 @@ class ResidualsWorkflow:
         """Run until every residual is gone or given up; a cancel changes nothing."""
         publish_state(start.options, self._published, self._ledger.principal)
         watch = asyncio.create_task(self._alert_if_slow())
-        await uninterrupted(asyncio.create_task(self._settle()))
+        await uninterrupted(self._settle())
         watch.cancel()
         return self.report()
 
@@ -356,10 +372,39 @@ class ResidualsWorkflow:
 
     def _state(self) -> SagaState:
         state = SagaState.COMMITTED if self._accepted else rollback_state(self._steps, revoked=self._revoked)
-        return self._start.mended if state is SagaState.COMPENSATED else state
+        return self._start.final_state if state is SagaState.COMPENSATED else state
 
     def _open(self) -> list[Step]:
         return [step for step in self._held if not (step.settled or step in self._given_up or self._accepted)]
 
     def _ended(self) -> bool:
         return not self._open() and not self._undos and workflow.all_handlers_finished()
+
+
+# The notifications about a rollback that does not finish.
+
+
+async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
+    """These steps need a person's decision from now on."""
+    left = "; ".join(
+        f"step {step.no} ({step.tool.name}) {_WHY.get(step.residual().status, 'is in effect')}" for step in steps
+    )
+    body = f"{left}. See: countermand saga show {saga_id}"
+    await notify(
+        Notification(kind="needs_attention", title=f"Saga {saga_id} needs attention", body=body),
+        once_per=f"{saga_id}/{workflow.uuid4()}",
+    )
+
+
+async def alert_slow_rollback(saga_id: str, step: Step) -> None:
+    """This step's undo is still being retried."""
+    body = (
+        f"The {'probe' if step.irreversible else 'undo'} of step {step.no} of saga {saga_id} is still being retried. "
+        "See all such sagas: countermand saga list --state compensating"
+    )
+    await notify(
+        Notification(
+            kind="slow_rollback", title=f"Rollbacks wait for {step.tool.undo_name or step.tool.name}", body=body
+        ),
+        once_per=f"{step.tool.name}/{this_hour()}",
+    )

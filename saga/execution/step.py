@@ -1,6 +1,8 @@
 """A step: one tool call of a saga, and its row in the ledger."""
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Self
@@ -8,17 +10,108 @@ from typing import Self
 from pydantic import BaseModel
 from temporalio import workflow
 
-from countermand.saga.execution.healing import Healing
-from countermand.saga.execution.wait import Wait
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import Evidence, StepOutput
-from countermand.saga.model.pending import Pending
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, Residual, ResidualStatus, StepReport
+from countermand.saga.model.pending import Delivery, Pending
+from countermand.saga.model.reports import (
+    Cause,
+    CauseKind,
+    Compensation,
+    PendingStep,
+    Residual,
+    ResidualStatus,
+    StepReport,
+)
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
+
+_CHECKS = 60
+"""The longest pause is this part of the wait. A check adds 11 events, so no wait adds 1,000 to its history."""
+
+_WAIT_EVENTS, _WAIT_BYTES = 5_000, 5_000_000
+"""Pauses grow tenfold whenever the history has grown by this much, which leaves it room for the undos."""
+
+_SHORTEST_PAUSE, _LONGEST_PAUSE = timedelta(seconds=0.5), timedelta(minutes=5)
+
+_HEALING_EVENTS, _HEALING_BYTES = 4_000, 4_000_000
+"""Pauses double whenever the history has grown by this much, which keeps it within Temporal's limits."""
+
+
+# When a pending call or undo is checked next. Between checks, its workflow has only a timer.
+
+
+@dataclass
+class Wait:
+    """A step's wait for its provider.
+
+    Attributes:
+        listening: No check is under way, so that a completion can't contradict its answer.
+        hinted: The next check is due now.
+        overdue: The latest check began after the deadline.
+    """
+
+    pending: PendingStep
+    listening: bool = False
+    hinted: bool = False
+    overdue: bool = False
+    delivery: Delivery | None = None
+    _pause: timedelta = timedelta()
+    _longest_pause: timedelta = timedelta()
+
+    async def until_due(self, *, polls: bool = True, interrupted: Callable[[], bool] = lambda: False) -> None:
+        """Wait for the next check, the deadline, a hint or a completion."""
+        info, left = workflow.info(), self.pending.deadline - workflow.now()
+        self._longest_pause = max(self._longest_pause, left / _CHECKS)
+        self._pause = max(self.pending.poll_after, min(2 * self._pause, self._longest_pause))
+        growth = max(info.get_current_history_length() // _WAIT_EVENTS, info.get_current_history_size() // _WAIT_BYTES)
+        self.listening = True
+        try:
+            if left > timedelta():
+                with suppress(TimeoutError):
+                    await workflow.wait_condition(
+                        lambda: self.hinted or self.delivery is not None or interrupted(),
+                        timeout=min(self._pause * 10 ** min(growth, 3), left) if polls else left,
+                        timeout_summary=f"step {self.pending.step_no} is pending",
+                    )
+        finally:
+            self.listening = self.hinted = False
+        self.overdue = workflow.now() >= self.pending.deadline
+
+
+# When an unavailable undo is tried again in the background.
+#
+# The pauses are timers of the workflow, not Temporal's retries: so a report has the latest error, and an operator's
+# decision need not cancel an activity.
+
+
+@dataclass
+class Healing:
+    """The attempts at one undo; they end ``limit`` after the first."""
+
+    limit: timedelta
+    began: datetime = field(default_factory=workflow.now)
+    attempts: int = 0
+    retry_after: timedelta | None = None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the time for further attempts has passed."""
+        return workflow.now() - self.began >= self.limit
+
+    async def next_attempt(self) -> int:
+        """Wait until the next attempt is due, and return its number."""
+        if self.attempts:
+            info, elapsed = workflow.info(), workflow.now() - self.began
+            growth = max(
+                info.get_current_history_length() // _HEALING_EVENTS, info.get_current_history_size() // _HEALING_BYTES
+            )
+            pause = max(min(elapsed / 2, _LONGEST_PAUSE) * 2**growth, self.retry_after or timedelta())
+            await workflow.sleep(max(_SHORTEST_PAUSE, min(pause, self.limit - elapsed)))
+        self.attempts += 1
+        return self.attempts
 
 
 @dataclass(eq=False)

@@ -1,24 +1,27 @@
 """Takes and releases the locks of a saga's steps, in whichever workflow runs or undoes them."""
 
 import asyncio
-from collections.abc import Iterable
+import json
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from itertools import groupby
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import FailureError, is_cancelled_exception
+from temporalio.exceptions import ActivityError, FailureError, is_cancelled_exception
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.locks.service import REQUEST_LOCKS
-from countermand.saga.locks.table import Answer, Release, Request
-from countermand.saga.locks.workflow import ANSWER, RELEASE_LOCKS, shard_of
-from countermand.saga.model.errors import ToolBusy
-from countermand.saga.model.reports import LockWait
-from countermand.saga.model.workflow_ids import saga_id_of
+from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, Answer, Release, Request, shard_of
+from countermand.saga.model.errors import ToolBusy, ToolRefused
+from countermand.saga.model.ids import StepKey, saga_id_of
+from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
+from countermand.saga.model.reports import Compensation, LockWait
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject, Outcome
 
 LOCK = "lock:"
 """``lock:<step_no>`` is the id of a request for locks."""
@@ -28,6 +31,8 @@ _ASK_AGAIN = timedelta(seconds=2)
 
 _REQUEST_TIMEOUT = timedelta(seconds=10)
 _REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=5)
+
+_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 
 
 class StepLocks:
@@ -175,3 +180,69 @@ async def _release(shard: str, release: Release) -> None:
                 start_to_close_timeout=_REQUEST_TIMEOUT,
                 retry_policy=_REQUEST_RETRIES,
             )
+
+
+# ``once_per`` in a workflow: whether a call was made before, by this saga or by another.
+
+
+async def find_earlier(tool: AnyTool, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
+    """What is known of a call's action now, without its lock. Raises ``ToolRefused`` if that can't be found out."""
+    earlier = await _find_earlier(tool, args, tenant)
+    return _among(steps, earlier.name) or earlier
+
+
+async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
+    """Holding its lock, give a step the result of the earlier call, or else the right to make its own.
+
+    Raises:
+        ToolRefused: It gets neither.
+    """
+    earlier = _among(steps, step.action, before=step.no)
+    if earlier is None:
+        # The policy has not judged a call that was admitted as a repeat, so that one must not be made.
+        step.claims = not step.repeated
+        claim = StepKey(step.call.saga_id, step.call.execution, step.no) if step.claims else None
+        earlier = await _find_earlier(step.tool, step.args, step.call.principal.tenant, claim)
+    same = f"a call with the same {', '.join(step.tool.once_per)}"
+    if earlier.state == "done":
+        step.outcome, step.result, step.repeated = Outcome.DONE, earlier.result, True
+    elif earlier.state == "undecided":
+        raise ToolBusy(f"busy: the outcome of {same} is not known yet; try again later")
+    elif earlier.state == "in_doubt":
+        raise ToolRefused(f"not run, because {same} may have had its effect")
+    elif step.repeated:
+        raise ToolRefused(f"not run: {same} was undone just now; call it again")
+
+
+def _among(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
+    """What the saga's own steps say. A step can't rely on a later one, which ``undo_to`` may undo without it."""
+    for step in steps:
+        if step.action == name and step.claims and not step.settled:
+            done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE
+            if done and (before is None or step.no < before):
+                return Earlier(name=name, state="done", result=step.result)
+            return Earlier(name=name, state="undecided")
+    return None
+
+
+async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepKey | None = None) -> Earlier:
+    values: list[str | None] = []
+    for name in sorted(tool.once_per):
+        if isinstance(value := args.get(name), list | dict):
+            raise ToolRefused(f"{name} identifies the action, so it must be a single value")
+        values.append(None if value is None else lock_text(value))
+    try:
+        return await workflow.execute_activity(
+            FIND_ACTION,
+            Action(tool=tool.name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
+            result_type=Earlier,
+            summary=f"was {tool.name} done before?",
+            start_to_close_timeout=timedelta(minutes=1),
+            heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            retry_policy=_RETRIES,
+        )
+    except ActivityError as error:
+        if is_cancelled_exception(error):
+            raise asyncio.CancelledError from error
+        # Its text may name another user's saga.
+        raise ToolRefused("not run, because the record of earlier calls is not available") from error

@@ -10,10 +10,8 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe, call_undo
-from countermand.saga.execution.healing import Healing
-from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.metrics import count_undo
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.ledger import Ledger, count_undo
+from countermand.saga.execution.step import Healing, Step
 from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
@@ -71,7 +69,7 @@ async def _next_attempt(ledger: Ledger, step: Step, *, healing: bool) -> int | N
 
 
 async def await_undo(ledger: Ledger, step: Step) -> None:
-    """In a saga that continues, wait for a pending undo. If the saga stops, its rollback takes the wait over."""
+    """Wait for a pending undo in a saga that continues. If the saga stops, its rollback takes the wait over."""
 
     def stopping() -> bool:
         return ledger.failure is not None or workflow.cancellation_reason() is not None

@@ -31,7 +31,7 @@ class ClosedSaga(Frozen):
 
     @property
     def principal(self) -> Principal:
-        """On whose behalf it ran."""
+        """The principal on whose behalf the saga ran."""
         return self.steps[0].call.principal
 
 
@@ -64,6 +64,6 @@ async def read_closed(client: Client, saga_id: str, execution: str | None = None
 
 
 async def why_gone(client: Client, saga_id: str) -> str | None:
-    """For a saga without history and record: why it is no longer known; None if it never was."""
+    """Return why a saga has neither a history nor a record any more, or None if it never existed."""
     records = closed_sagas_of(client)
     return await records.why_gone(saga_id) if records else None

@@ -4,10 +4,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
+from temporalio import workflow
+from temporalio.client import Client
+from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Principal, SagaOptions
 
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
+
+InputT = TypeVar("InputT")
+
+SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
+SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
+SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
+SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER)
 
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
@@ -31,3 +44,66 @@ async def bounded_gather(
             return await function(item)
 
     return await asyncio.gather(*map(call, items))
+
+
+# What a workflow was started with, read from its history.
+
+
+@workflow.defn(name="StoredData")
+class StoredData:
+    """Keeps its input, such as a page of a batch or a part of a file, where every worker can read it."""
+
+    @workflow.run
+    async def run(self, _data: object) -> None:
+        """Do nothing."""
+
+
+async def read_start_input(
+    client: Client, workflow_id: str, input_type: type[InputT], *, run_id: str | None = None
+) -> InputT:
+    """The argument of a workflow's run, by default of its newest one.
+
+    Raises:
+        RPCError: The workflow does not exist, or Temporal does not respond.
+    """
+    events = client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1)
+    started = (await anext(events)).workflow_execution_started_event_attributes
+    (value,) = await client.data_converter.decode(started.input.payloads, [input_type])
+    return value
+
+
+# The search attributes: a saga's state, by which recovery finds it, and the owner of a saga, conversation or batch.
+
+
+def owned_by(options: SagaOptions, owner: Principal) -> TypedSearchAttributes | None:
+    """Return the search attributes for the start of a workflow that has an owner, but is not a saga."""
+    return TypedSearchAttributes(_pairs(owner)) if options.visibility else None
+
+
+def initial_state(
+    options: SagaOptions, owner: Principal, state: SagaState = SagaState.OPEN
+) -> TypedSearchAttributes | None:
+    """Return the search attributes for the start of a saga, which then needs no command to publish its state."""
+    return TypedSearchAttributes(_pairs(owner, state)) if options.visibility else None
+
+
+def publish_state(options: SagaOptions, state: SagaState, owner: Principal) -> None:
+    """Put a saga's state and owner into the search attributes, where the options say that the server has them."""
+    if options.visibility:
+        workflow.upsert_search_attributes([pair.key.value_set(pair.value) for pair in _pairs(owner, state)])
+
+
+def owner_in(attributes: TypedSearchAttributes) -> Principal | None:
+    """The owner of a workflow; None if it has none, as the janitor and the workflows of other applications."""
+    tenant = attributes.get(SAGA_TENANT)
+    return Principal(tenant=tenant, user=attributes.get(SAGA_USER)) if tenant else None
+
+
+def owner_query(owner: Principal) -> str:
+    """The visibility query for a user's workflows; without a user, for all of the tenant. Ids contain no quotes."""
+    return " AND ".join(f"{pair.key.name} = '{pair.value}'" for pair in _pairs(owner))
+
+
+def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:
+    values = (state, owner.tenant, owner.user)
+    return [SearchAttributePair(key, value) for key, value in zip(SEARCH_ATTRIBUTES, values, strict=True) if value]

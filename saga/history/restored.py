@@ -4,13 +4,12 @@ from typing import NoReturn
 
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowHistoryEventFilterType
 
-from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.model.ids import RESIDUALS, StepKey
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, Outcome, StepContext
-from countermand.saga.model.workflow_ids import RESIDUALS
 
 RESTORED = "countermand.restored"
 """In the memo of the residuals of a saga that a restore has held. The janitor never undoes such a saga."""

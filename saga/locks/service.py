@@ -1,28 +1,47 @@
-"""The activities of the locks, and the worker of ``LocksWorkflow``.
+"""The locks: their table, the workflows that keep it, and the activities by which sagas reach those.
 
 Sagas on any task queue share the locks, and none of these queues is sure to have a worker. So the workflows have their
 own queue, which a process begins to serve when it first needs a lock.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context
-from datetime import timedelta
+from datetime import datetime, timedelta
+from typing import Literal
+from zlib import crc32
 
-from temporalio import activity
+from pydantic import BaseModel
+from temporalio import activity, workflow
 from temporalio.client import Client, WithStartWorkflowOperation, WorkflowExecutionStatus, WorkflowHandle
-from temporalio.common import WorkflowIDConflictPolicy
-from temporalio.exceptions import ApplicationError
+from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
+from temporalio.exceptions import ApplicationError, FailureError
 from temporalio.exceptions import ApplicationErrorCategory as Category
 from temporalio.service import RPCError, RPCStatusCode, ServiceClient
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from countermand.saga.history.holders import holds_locks
+from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
-from countermand.saga.locks.table import Answer, LockTable, Release, Request
-from countermand.saga.locks.workflow import LAST_TABLE, LOCKS, RELEASE_LOCKS, SHARDS, LocksWorkflow
-from countermand.saga.model.wait_graph import Wait, loses_deadlock
+from countermand.saga.model.in_workflow import recorded_answer
+from countermand.saga.model.locks import Wait, loses_deadlock
+from countermand.saga.model.types import Frozen
+
+LOCKS = "countermand/locks"
+"""The task queue of the workflows."""
+
+SHARDS = tuple(f"{LOCKS}/{no}" for no in range(8))
+"""Their ids. With another number of them, the locks of open sagas would be looked for in the wrong place."""
+
+ANSWER = "countermand.lock_answer"
+"""The signal that ends a saga's wait."""
+
+RELEASE_LOCKS = "countermand.release_locks"
+LAST_TABLE = "countermand.last_lock_table"
+
+_MAX_EVENTS = 300
+"""After a worker dies, every lock waits until another has replayed the history, which must fit into one task."""
 
 REQUEST_LOCKS = "countermand.request_locks"
 
@@ -30,6 +49,233 @@ _TASK_TIMEOUT = timedelta(seconds=5)
 _NOT_LAST = {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}
 _LISTED_AT_ATTEMPT = 9
 """After 5 seconds, a run that is not listed is no longer explained by the lag of Temporal's visibility."""
+
+
+# ``LocksWorkflow`` keeps a lock table. Only the end of a step or of its saga releases a lock, and never a timer.
+
+
+# A lock table: who holds what, and who is next. It knows nothing of Temporal.
+
+
+class Request(Frozen):
+    """Asks one table for the locks of some steps, all or none. Repeating it keeps its place in the queue.
+
+    Attributes:
+        id: Unique to one wait.
+        owner: The saga's execution. Its steps share its locks.
+        workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
+        steps: The names of the locks, by step key.
+        at: When it was made.
+        until: When it stops waiting.
+        user: A digest of the saga's tenant and user.
+        since: When it arrived, in Unix seconds.
+    """
+
+    id: str
+    owner: str
+    workflow_id: str
+    steps: dict[str, tuple[str, ...]]
+    at: datetime
+    until: datetime
+    user: str = ""
+    since: float = 0
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all locks that it asks for."""
+        return sorted({name for names in self.steps.values() for name in names})
+
+
+class Release(Frozen):
+    """Names requests by their ids or their steps' keys, and the ``table`` that has granted them, if that is known.
+
+    It spares requests that were made after ``at``, such as a revocation's. So it may arrive late, or twice.
+    """
+
+    keys: tuple[str, ...]
+    at: datetime
+    table: str = ""
+
+
+class Answer(Frozen):
+    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``."""
+
+    request: str
+    state: Literal["granted", "waiting", "deadlocked"]
+    table: str = ""
+    lock: str = ""
+    behind: str = ""
+    same_user: bool = False
+    wait: Wait | None = None
+    holds: tuple[Request, ...] = ()
+
+
+class LockTable(BaseModel):
+    """Granted and waiting requests by id, in order of arrival. ``id`` stays the same until the table is lost."""
+
+    id: str
+    holds: dict[str, Request] = {}
+    waiting: dict[str, Request] = {}
+
+    def add(self, request: Request, now: float) -> None:
+        """Queue a request, unless it is known."""
+        if request.id not in self.holds and request.id not in self.waiting:
+            # Without ties, the newest request of a deadlock is never one that another has queued behind.
+            since = max([now, *(other.since + 1e-6 for other in self.waiting.values())])
+            self.waiting[request.id] = request.model_copy(update={"since": since})
+
+    def release(self, release: Release) -> None:
+        """Drop the requests that it names, and the steps that it names from other requests."""
+        keys = set(release.keys)
+        for requests in (self.holds, self.waiting):
+            for request in [request for request in requests.values() if request.at <= release.at]:
+                if request.id in keys or request.steps.keys() <= keys:
+                    del requests[request.id]
+                elif not keys.isdisjoint(request.steps):
+                    steps = {key: names for key, names in request.steps.items() if key not in keys}
+                    requests[request.id] = request.model_copy(update={"steps": steps})
+
+    def advance(self) -> dict[str, Answer]:
+        """Grant what is free. Returns the state of every request that was waiting."""
+        queues = defaultdict[str, list[Request]](list)
+        ahead: dict[tuple[str, str], list[Request]] = {}
+        # A saga has one place in a lock's queue. It waits for the first one there, and for the one before it.
+        for request in (*self.holds.values(), *self.waiting.values()):
+            for name in request.names:
+                if (name, request.owner) not in ahead:
+                    ahead[name, request.owner] = queues[name][:1] + queues[name][-1:]
+                    queues[name].append(request)
+        return {
+            request.id: self._decide(request, [(n, other) for n in request.names for other in ahead[n, request.owner]])
+            for request in [*self.waiting.values()]
+        }
+
+    def _decide(self, request: Request, blockers: list[tuple[str, Request]]) -> Answer:
+        if not blockers:
+            self.holds[request.id] = self.waiting.pop(request.id)
+            return Answer(request=request.id, state="granted", table=self.id)
+        lock, first = min(blockers, key=lambda blocker: blocker[1].id not in self.holds)
+        return Answer(
+            request=request.id,
+            state="waiting",
+            lock=lock,
+            behind=first.workflow_id,
+            same_user=first.user == request.user,
+            wait=Wait(request.since, request.owner, tuple(sorted({other.owner for _, other in blockers}))),
+            holds=tuple({other.id: other for _, other in blockers if other.id in self.holds}.values()),
+        )
+
+
+# ``LocksWorkflow`` keeps a lock table. Only the end of a step or of its saga releases a lock, and never a timer.
+
+
+def shard_of(name: str) -> str:
+    """The id of the workflow that keeps a lock."""
+    return SHARDS[crc32(name.encode(errors="replace")) % len(SHARDS)]
+
+
+@workflow.defn(name="LocksWorkflow")
+class LocksWorkflow:
+    """A share of a namespace's locks.
+
+    A run that a client starts or a reset creates has no table. It grants nothing, and continues as new with the table
+    of the last run that had one, and with the releases that it has received.
+    """
+
+    @workflow.init
+    def __init__(self, table: LockTable | None) -> None:
+        self._table = table
+        self._releases: list[Release] = []
+        self._waits: list[Wait] = []
+        self._unconfirmed: set[str] = set()
+        self._answering: set[asyncio.Task[None]] = set()
+
+    @workflow.run
+    async def run(self, table: LockTable | None) -> None:
+        """Keep the lock table, and continue as a new run whenever the history has grown long."""
+        if table := self._valid_table():
+            self._advance(table)
+        # A cancel only starts a new history.
+        with suppress(asyncio.CancelledError):
+            length = workflow.info().get_current_history_length
+            await workflow.wait_condition(lambda: not self._table or length() > _MAX_EVENTS)
+        await workflow.wait_condition(lambda: not self._table or not self._answering)
+        kept: LockTable = self._valid_table() or await workflow.execute_local_activity(
+            LAST_TABLE,
+            result_type=LockTable,
+            start_to_close_timeout=timedelta(seconds=10),
+            retry_policy=RetryPolicy(timedelta(milliseconds=20), maximum_interval=timedelta(seconds=10)),
+            local_retry_threshold=timedelta(seconds=1),
+        )
+        for release in self._releases:
+            _apply(release, kept)
+        workflow.continue_as_new(kept)
+
+    @workflow.update(name="countermand.request_locks")
+    def request(self, request: Request) -> Answer | None:
+        """Answer at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
+        if not (table := self._valid_table()):
+            return None
+        self._unconfirmed.discard(request.id)
+        table.add(request, workflow.time())
+        held = Answer(request=request.id, state="granted", table=table.id)
+        return self._advance(table, asking=request.id).get(request.id, held)
+
+    @workflow.signal(name=RELEASE_LOCKS)
+    def release(self, release: Release) -> None:
+        """Release locks, and withdraw requests."""
+        if table := self._valid_table():
+            _apply(release, table)
+            self._advance(table)
+        else:
+            self._releases.append(release)
+
+    @workflow.query(name="countermand.locks")
+    def table(self) -> LockTable | None:
+        """All holds and waiting requests."""
+        return self._table
+
+    @workflow.query(name="countermand.lock_waits")
+    def waits(self) -> list[Wait]:
+        """List which sagas wait for which, so that deadlocks can be found."""
+        return self._waits
+
+    def _valid_table(self) -> LockTable | None:
+        """The table, unless a reset has set it back. That can have happened before any workflow task."""
+        info = workflow.info()
+        question = f"reset before event {info.get_current_history_length()}"
+        if self._table and recorded_answer(question, answer=info.run_id != info.original_execution_run_id):
+            self._table, self._waits = None, []
+        return self._table
+
+    def _advance(self, table: LockTable, asking: str = "") -> dict[str, Answer]:
+        table.waiting = {key: one for key, one in table.waiting.items() if one.until > workflow.now() or key == asking}
+        answers = table.advance()
+        self._waits = [answer.wait for answer in answers.values() if answer.wait]
+        for key, answer in answers.items():
+            if answer.state == "granted" and key != asking:
+                self._unconfirmed.add(key)
+                task = asyncio.create_task(self._answer(table.holds[key], answer))
+                self._answering.add(task)
+                task.add_done_callback(self._answering.remove)
+        return answers
+
+    async def _answer(self, request: Request, answer: Answer) -> None:
+        try:
+            await workflow.get_external_workflow_handle(request.workflow_id).signal(ANSWER, answer)
+        except FailureError:
+            # The waiter is gone. If it has asked again meanwhile, it may have made its call, which a recovery undoes.
+            # After a reset, it may have had this signal from the earlier run.
+            if request.id in self._unconfirmed and self._valid_table():
+                self.release(Release(keys=(request.id,), at=request.at))
+        finally:
+            self._unconfirmed.discard(request.id)
+
+
+def _apply(release: Release, table: LockTable) -> None:
+    if release.table not in {"", table.id}:
+        workflow.logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
+    table.release(release)
 
 
 class LockService:

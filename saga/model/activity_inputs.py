@@ -4,7 +4,8 @@ import re
 from datetime import timedelta
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, JsonValue
+from pydantic.json_schema import SkipJsonSchema
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import CauseKind
@@ -37,6 +38,11 @@ Evidence = Literal["returned", "verified", "doubtful"]
 
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
+
+RUN_PLAN_SCRIPT, CONTINUE_SCRIPT, CHECK_ARGUMENTS = "run_plan_script", "continue_script", "check_script_arguments"
+
+MAX_CALLS = 50
+"""Tool calls of one script."""
 
 
 class StepInput(Frozen):
@@ -135,3 +141,51 @@ def probe_name(tool: AnyTool) -> str:
 def price_name(tool: AnyTool) -> str:
     """The activity type of a tool's price."""
     return f"{tool.name}.price"
+
+
+# A model's script, and how far it has come: its calls, their answers, and its end.
+
+
+class PlanScript(Frozen):
+    """A script, and the plan that its dry run made."""
+
+    script: str = Field(
+        min_length=1,
+        max_length=20_000,
+        description=(
+            "Python. Your tools are functions: call them with keyword arguments, and they return their results as "
+            "dictionaries. A refused call raises RuntimeError. The last line's value is the script's result."
+        ),
+    )
+    plan: Annotated[SkipJsonSchema[tuple[JsonObject, ...]], Field(description="Set by the dry run.")] = ()
+
+
+class HostCall(Frozen):
+    """A tool call that a script makes."""
+
+    tool: str
+    args: JsonObject
+
+
+class AnsweredCall(Frozen):
+    """A call with its result; or the reason for its refusal, which the script receives as ``RuntimeError``."""
+
+    call: HostCall
+    result: JsonValue = None
+    refusal: str = ""
+
+
+class Continuation(Frozen):
+    """A script with the answers to its calls so far."""
+
+    script: str
+    answered: tuple[AnsweredCall, ...]
+
+
+class ScriptProgress(Frozen):
+    """Where a script is: it makes ``call`` next, or it failed with ``error``, or it ended with ``output``."""
+
+    call: HostCall | None = None
+    error: str = ""
+    output: JsonValue = Field(default=None, description="The value of the script's last line.")
+    printed: str = ""

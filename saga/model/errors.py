@@ -269,3 +269,7 @@ def unwrapped(error: Exception) -> Exception:
     """The error to show. The SDK wraps those of a payload folder in one that does not say what is wrong."""
     cause = error.__cause__
     return cause if isinstance(error, TemporalError) and isinstance(cause, CountermandError) else error
+
+
+class AuditError(CountermandError):
+    """An audit operation failed. The message says what is wrong and how to fix it."""

@@ -101,7 +101,10 @@ def masked_refusal(text: str, environment: Mapping[str, str] = os.environ) -> st
 
 
 def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
-    """For files that go into a repository: like ``masked_refusal``, and also what only may be a secret, as a token."""
+    """Mask a value for a file that goes into a repository.
+
+    Besides what ``masked_refusal`` hides, this hides what only may be a secret, such as a token.
+    """
     match value:
         case dict():
             return {field: masked_for_file(item, field) for field, item in value.items()}
@@ -116,7 +119,7 @@ def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
 
 
 def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:
-    """For logs and unexpected errors: like ``masked_refusal``; also masks card tokens and e-mail addresses."""
+    """Mask a text for logs and unexpected errors: like ``masked_refusal``, plus card tokens and addresses."""
     return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked_refusal(text, environment)))
 
 

@@ -6,13 +6,12 @@ from typing import Annotated, Literal, Self
 from pydantic import AwareDatetime, Field, model_validator
 
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.idempotency_keys import StepKey, parse_key
-from countermand.saga.model.ijson import canonical, violation
+from countermand.saga.model.ids import StepKey, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, StepContext, Text
-from countermand.saga.model.values import EXACT_VALUE
+from countermand.saga.model.values import EXACT_VALUE, canonical, violation
 
 COMPLETE = "countermand.complete"
 """The update that hands a ``Delivery`` to the workflow that waits."""

@@ -1,15 +1,70 @@
 """``Policy``: what a saga may do, as a value. It travels in start inputs, so a saga keeps the one it began with."""
 
 from datetime import timedelta
+from decimal import Decimal
 from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.money import Limit
 from countermand.saga.model.types import Frozen
+from countermand.saga.model.values import MAX_INTEGER
+
+_DIGITS = {
+    **dict.fromkeys(("bif", "clp", "djf", "gnf", "isk", "jpy", "kmf", "krw", "pyg", "rwf", "ugx", "uyi", "vnd"), 0),
+    **dict.fromkeys(("vuv", "xaf", "xof", "xpf"), 0),
+    **dict.fromkeys(("bhd", "iqd", "jod", "kwd", "lyd", "omr", "tnd"), 3),
+}
+"""Digits of the minor unit, by ISO 4217; all other currencies have two."""
 
 ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
 """When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
+
+
+# Amounts of money, and limits on spending.
+
+
+def in_major_units(amount: int, currency: str) -> str:
+    """An amount in minor units as people write it."""
+    digits = _DIGITS.get(currency, 2)
+    whole, rest = divmod(abs(amount), 10**digits)
+    fraction = f".{rest:0{digits}d}" if digits else ""
+    return f"{'-' if amount < 0 else ''}{whole:,}{fraction} {currency.upper()}"
+
+
+def in_minor_units(amount: Decimal, currency: str) -> Decimal:
+    """An amount in major units as minor ones, with their fraction."""
+    return amount.scaleb(_DIGITS.get(currency, 2))
+
+
+class Money(Frozen):
+    """An amount in integer minor units of a currency (ISO 4217, lower case), as large as JSON carries exactly."""
+
+    amount: int = Field(ge=0, le=MAX_INTEGER)
+    currency: str = Field(pattern=r"^[a-z]{3}$")
+
+    def __str__(self) -> str:
+        return in_major_units(self.amount, self.currency)
+
+
+class Limit(Frozen):
+    """A limit on tool calls. A field that is None limits nothing.
+
+    Attributes:
+        count: The maximum number of calls.
+        money: Their maximum total price.
+
+    Example::
+
+        Limit(count=3, money=Money(amount=50_000, currency="eur"))  # three calls, 500.00 EUR in total
+    """
+
+    count: int | None = Field(default=None, ge=0)
+    money: Money | None = None
+
+    @property
+    def is_set(self) -> bool:
+        """Whether it limits anything."""
+        return self.count is not None or self.money is not None
 
 
 class Limits(Frozen):
@@ -51,8 +106,8 @@ class Policy(Frozen):
         check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
             if trusted code, and no model, chooses the arguments.
         taint: What needs an approval once the session has read third parties' text. ``values``: a call with a sensitive
-            value that comes neither from the user nor from a trusted tool, and any effect whose tool does not declare
-            what is sensitive. ``strict``: also every other effect.
+            value that comes neither from the user nor from a trusted tool, and any effect that has no sensitive
+            value. ``strict``: also every other effect.
         all_or_none: Groups of tools, irreversible ones last. A saga that has used one of a group can commit only when
             it has used all, so that a model can't commit half an order.
 

@@ -5,7 +5,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, Text
 from countermand.saga.model.wording import as_time
 

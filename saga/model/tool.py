@@ -4,18 +4,18 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from enum import StrEnum
 from typing import Any, Generic, Literal, Protocol, Self, TypeAlias
 
-from pydantic import BaseModel
-from typing_extensions import TypeVar
+from pydantic import BaseModel, Field
+from typing_extensions import TypeVar, override
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.masking import secret_field
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, Principal, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
 ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
@@ -23,6 +23,54 @@ ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 Approval = Literal["never", "always", "irreversible"]
 OnFailure = Literal["rollback", "continue"]
 MoneyMove = Literal["hold", "capture", "refund"]
+
+_KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
+_FENCE = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
+
+
+# Effects as their providers list them, for ``countermand reconcile``.
+
+
+class EffectStatus(StrEnum):
+    """The status of an effect that a provider lists.
+
+    Attributes:
+        IN_EFFECT: The effect exists.
+        PASSED_ON: A later call took it over, as a capture does with a hold.
+
+    Example::
+
+        status = EffectStatus.PASSED_ON if hold.captured else EffectStatus.IN_EFFECT
+    """
+
+    IN_EFFECT = "stands"
+    PASSED_ON = "passed_on"
+
+
+class ListedEffect(Frozen):
+    """An effect of a tool as its provider lists it now; undone effects are not listed.
+
+    Attributes:
+        key: The forward call's idempotency key.
+        kind: The type of the provider's object, such as ``payment``.
+        id: The provider's id for it.
+        amount: The money that it holds or has captured, in minor units.
+        currency: The amount's ISO 4217 code, in lower case.
+        status: Whether a later call has taken it over.
+        args: The forward call's arguments, as far as the provider returns them.
+
+    Example::
+
+        ListedEffect(key=hold.idempotency_key, kind="payment", id=hold.id, amount=25_00, currency="usd")
+    """
+
+    key: str
+    kind: str
+    id: str
+    amount: int | None = None
+    currency: str | None = None
+    status: EffectStatus = EffectStatus.IN_EFFECT
+    args: JsonObject = Field(default={})
 
 
 def _running_module() -> str:
@@ -179,3 +227,35 @@ class Declared(Protocol[ArgsT, ResultT]):
     def declaration(self) -> Tool[ArgsT, ResultT]:
         """The tool as a saga runs it."""
         ...
+
+
+# What a rollback can promise about a tool's call that got no answer, and what would raise that.
+
+
+class Guarantee(Frozen):
+    """A tool's guarantee. ``to_raise`` is empty if it is the best for its kind of effect."""
+
+    level: Literal["read", "fenced", "checked", "manual"]
+    meaning: str
+    to_raise: str = ""
+
+    @override
+    def __str__(self) -> str:
+        return f"{self.level}: {self.meaning}" + (f". To raise it: {self.to_raise}" if self.to_raise else "")
+
+
+def guarantee_of(tool: AnyTool) -> Guarantee:
+    """The guarantee that follows from what a tool declares."""
+    if tool.effect is Effect.READ:
+        return Guarantee(level="read", meaning="it has no effect")
+    call = f"an unanswered call is {'retried, then' if tool.repeatable else 'not retried, but'}"
+    window = f"{tool.late_window.total_seconds():g} s"
+    if tool.fenced:
+        return Guarantee(level="fenced", meaning=f"{call} undone for good")
+    if tool.undo and (tool.undoes_by_key or tool.probe):
+        meaning = f"{call} undone if it landed, and checked again after {window}"
+        return Guarantee(level="checked", meaning=meaning, to_raise=_FENCE if tool.undoes_by_key else _KEY)
+    if tool.probe:
+        return Guarantee(level="checked", meaning=f"{call} looked for during {window}; it can't be undone")
+    to_raise = f"pass probe=; or {_KEY}" if tool.undo else "pass probe="
+    return Guarantee(level="manual", meaning=f"{call} left in doubt, for a person to decide", to_raise=to_raise)

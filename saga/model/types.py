@@ -7,7 +7,7 @@ from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
-from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.model.ids import StepKey
 from countermand.saga.model.masking import masked
 from countermand.saga.model.sizes import TEXT_BYTES, truncated
 
@@ -83,7 +83,7 @@ class Outcome(StrEnum):
 
 
 class Principal(Frozen):
-    """On whose behalf a saga runs. The code that starts the saga sets it; a model can't.
+    """The user and tenant on whose behalf a saga runs. The code that starts the saga sets it; a model can't.
 
     Attributes:
         user: The account of the person, if known. The audit log keeps it in plain text, so use no email address.

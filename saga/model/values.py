@@ -1,9 +1,15 @@
 """A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have."""
 
 import json
-from functools import partial
+import math
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from json.encoder import encode_basestring
+from operator import methodcaller
 from typing import TypeVar
 
+import rfc8785
 from pydantic import BaseModel, JsonValue
 
 from countermand.saga.model.types import JsonObject
@@ -15,6 +21,27 @@ EXACT_VALUE = "$python"
 
 UNRECORDED: JsonObject = {EXACT_VALUE: None}
 """Stands for the result of a call that has returned, if no payload can carry that result."""
+
+_ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
+_CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
+
+MAX_INTEGER = 2**53 - 1
+"""The largest integer that every JSON parser reads exactly (RFC 7493, section 2.2)."""
+
+MAX_DEPTH = 64
+"""The maximum nesting of arrays and objects. pydantic, which reads Temporal's payloads, stops at 200."""
+
+_EXPONENT = 1e21
+"""From here on, RFC 8785 writes numbers with an exponent; smaller ones without a fraction are read as integers."""
+
+_UTF_16 = methodcaller("encode", "utf-16-be")
+"""The order of names in RFC 8785."""
+
+_SMALLEST, _LARGEST = 1e-4, 1e16
+"""Between these, Python writes a number without an exponent, and with the same digits as RFC 8785."""
+
+_MAX_SHOWN = 40
+_MAX_FIELDS = 8
 
 
 def dump_args(args: BaseModel) -> JsonObject:
@@ -82,3 +109,156 @@ def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:
     elif isinstance(complete, list) and isinstance(given, list):
         for item, given_item in zip(complete, given, strict=False):
             _drop_omitted(item, given_item)
+
+
+# Which fields hold ids, by their names: ``payment_id``, ``loadBalancerIds``.
+
+
+@lru_cache(maxsize=4_096)
+def kind_of(field: str) -> str | None:
+    """The kind of thing that a field with this name refers to, or None if it is not named like an id.
+
+    Cached, because a call may be compared with the fields of all tools.
+    """
+    match = _ID_FIELD.fullmatch(_CAMEL.sub("_", field).replace("-", "_").lower())
+    return match["kind"] if match else None
+
+
+# I-JSON (RFC 7493): what every JSON parser reads alike, and how values outside it are represented.
+#
+# A model's arguments must be I-JSON; ``violation`` names the field that is not. Tool results need not be: a provider's
+# 64-bit ids remain integers. ``canonical`` therefore has a form for every JSON value.
+
+
+def canonical(value: JsonValue) -> bytes:
+    """The canonical JSON of a value: RFC 8785.
+
+    A value outside I-JSON has no RFC 8785 form. For it, this returns JSON with sorted keys, in which integers keep all
+    digits, lone surrogates are escaped, and NaN and Infinity are written as such.
+    """
+    try:
+        return _canonical(value).encode()
+    except (rfc8785.CanonicalizationError, UnicodeEncodeError):
+        return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
+
+
+def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of JSON
+    """The same as ``rfc8785``, which takes 1 s for 3 MB in a workflow, whose tasks fail after 2 s."""
+    match value:
+        case str():
+            return encode_basestring(value)
+        case dict():
+            names = sorted(value, key=None if "".join(value).isascii() else _UTF_16)
+            return "{" + ",".join([f"{encode_basestring(name)}:{_canonical(value[name])}" for name in names]) + "}"
+        case list():
+            return "[" + ",".join([_canonical(item) for item in value]) + "]"
+        case bool():
+            return "true" if value else "false"
+        case int() if -MAX_INTEGER <= value <= MAX_INTEGER:
+            return str(value)
+        case float() if _SMALLEST <= abs(value) < _LARGEST:
+            return repr(value).removesuffix(".0")
+        case None:
+            return "null"
+        case _:
+            return rfc8785.dumps(value).decode()
+
+
+def violation(value: JsonValue) -> str | None:
+    """The first field that is not I-JSON or nested too deeply, as ``path: reason``; None if the value is valid."""
+    return _violation(value, ())
+
+
+def well_formed(text: str) -> str:
+    """The text with each lone surrogate, which UTF-8 can't encode, replaced by U+FFFD."""
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def well_formed_texts(value: JsonValue, levels: int = MAX_DEPTH) -> JsonValue:
+    """The JSON value with ``well_formed`` strings. Raises ``ValueError`` if it is nested deeper than ``levels``."""
+    return _well_formed(value, levels)
+
+
+def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue:
+    """The JSON value with each of its strings changed; names stay as they are."""
+    match value:
+        case str():
+            return change(value)
+        case list():
+            return [map_texts(item, change) for item in value]
+        case dict():
+            return {name: map_texts(item, change) for name, item in value.items()}
+        case _:
+            return value
+
+
+def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:
+    reason = _reason(value, depth=len(path))
+    if reason is not None:
+        return f"{_shown_path(path)}: {reason}"
+    match value:
+        case dict():
+            for name, item in value.items():
+                if not _is_well_formed(name):
+                    return f"{_shown_path(path)}: the name {name!a} contains a lone surrogate"
+                if problem := _violation(item, (*path, name)):
+                    return problem
+        case list():
+            for index, item in enumerate(value):
+                if problem := _violation(item, (*path, index)):
+                    return problem
+        case _:
+            pass
+    return None
+
+
+def _shown_path(path: Sequence[str | int]) -> str:
+    fields = ".".join(map(str, path[:_MAX_FIELDS])) or "arguments"
+    return fields if len(path) <= _MAX_FIELDS else f"{fields} …"
+
+
+def _reason(value: JsonValue, depth: int) -> str | None:
+    match value:
+        case bool():
+            return None
+        case int() | float():
+            return _reason_of_number(value)
+        case str() if not _is_well_formed(value):
+            return f"{value[:_MAX_SHOWN]!a} contains a lone surrogate, which is not valid in JSON"
+        case dict() | list() if depth >= MAX_DEPTH:
+            return f"it is nested deeper than {MAX_DEPTH} levels"
+        case _:
+            return None
+
+
+def _reason_of_number(value: float) -> str | None:
+    if isinstance(value, float) and not math.isfinite(value):
+        return f"{value} is not a JSON number"
+    if abs(value) > MAX_INTEGER and (isinstance(value, int) or abs(value) < _EXPONENT):
+        return f"{_shown(value)} is beyond 2^53-1, the largest integer that JSON represents exactly"
+    return None
+
+
+def _shown(number: float) -> str:
+    # Python refuses to format integers with thousands of digits.
+    if isinstance(number, int) and number.bit_length() > 4 * _MAX_SHOWN:
+        return f"an integer of {number.bit_length()} bits"
+    return str(number)
+
+
+def _is_well_formed(text: str) -> bool:
+    return re.search(r"[\ud800-\udfff]", text) is None
+
+
+def _well_formed(value: JsonValue, levels: int) -> JsonValue:
+    match value:
+        case str():
+            return value if _is_well_formed(value) else well_formed(value)
+        case dict() | list() if levels == 0:
+            raise ValueError(f"it is nested deeper than {MAX_DEPTH} levels")
+        case dict():
+            return {str(_well_formed(name, 1)): _well_formed(item, levels - 1) for name, item in value.items()}
+        case list():
+            return [_well_formed(item, levels - 1) for item in value]
+        case _:
+            return value

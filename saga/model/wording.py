@@ -21,7 +21,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def as_time(moment: datetime) -> str:
-    """A deadline for people."""
+    """Format a moment for people, in UTC."""
     return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 

@@ -15,16 +15,14 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import bounded_gather, if_found
-from countermand.saga.history.search_attributes import owner_query
+from countermand.saga.history.requests import bounded_gather, if_found, owner_query
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ijson import canonical
-from countermand.saga.model.money import Money
-from countermand.saga.model.policy import Policy
+from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal
-from countermand.saga.notifications.notification import Notification, notify
+from countermand.saga.model.values import canonical
+from countermand.saga.notifications import Notification, notify
 from countermand.saga.policy.calls import Consent
 
 if TYPE_CHECKING:

@@ -1,14 +1,25 @@
 """A call on its way to becoming a step: who makes it, and what the guard decides about it."""
 
+import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
+from pydantic import BaseModel, JsonValue, RootModel, ValidationError
+
 from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import Step
-from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.ids import find_idempotency_key
+from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.values import dump_args, load
+from countermand.saga.model.wording import as_one_line
+
+_SIMULATED = re.compile(r"\bplanned-\d+\b")
+_WRONG_FIELDS = {"missing", "extra_forbidden"}
 
 
 @dataclass(frozen=True)
@@ -94,3 +105,87 @@ class Admitted:
         self.step.refuse(reason)
         if self.reservation is not None and self.reservation.task is None:
             self.reservation.refuse(reason)
+
+
+# The rule ``schema``: a call's arguments must fit its tool.
+
+
+def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool = False) -> BaseModel:
+    """Validate untrusted arguments. In a dry run they may contain simulated results. Raises ``PolicyRefused``."""
+    if key := find_idempotency_key(args):
+        raise PolicyRefused("schema", f"{key}: Countermand sets idempotency keys itself: omit it")
+    try:
+        # Strict: true, "5", 1e2 and 5.0 are not integers. Parsed as JSON, in which dates and enumerations are strings.
+        return model.model_validate_json(json.dumps(args), strict=True)
+    except ValidationError as error:
+        if dry_run and rejects_only_simulated(error):
+            return UncheckedArgs(args)
+        raise PolicyRefused("schema", describe_invalid_arguments(error)) from error
+    except Exception as error:
+        # A tool's validator may raise anything, which in workflow code would roll back the whole saga.
+        raise PolicyRefused("schema", f"the arguments can't be checked: {type(error).__name__}: {error}") from error
+
+
+def stored_arguments(args: BaseModel) -> JsonObject:
+    """Valid arguments as JSON, from which call, probe and undo get exactly these values. Raises ``PolicyRefused``."""
+    model = type(args)
+    try:
+        stored = dump_args(args)
+        loaded = dict(iter(load(model, stored)))
+    except Exception as error:
+        # As above, for its serializers too.
+        raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
+    if changed := [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]:
+        raise PolicyRefused(
+            "schema", f"{changed[0]} would reach the tool with another value: {model.__name__} must read its own JSON"
+        )
+    return stored
+
+
+def describe_invalid_arguments(error: ValidationError) -> str:
+    """What is wrong with a call's arguments, field by field."""
+    fields = [f"{'.'.join(map(str, field['loc'])) or 'arguments'}: {field['msg']}" for field in error.errors()[:8]]
+    return "invalid arguments: " + "; ".join(fields)
+
+
+# The results that a dry run returns for calls that it does not make.
+
+
+class UncheckedArgs(RootModel[JsonObject]):
+    """The arguments of a call that uses a simulated result. The tool's model might not accept them."""
+
+
+def simulated_result(result: type[BaseModel], step_no: int) -> JsonValue:
+    """A result with the fields of a tool's model. Its texts name the planned step that would return them."""
+    schema: JsonObject = result.model_json_schema()
+    return _simulate(schema, f"planned-{step_no}", schema.get("$defs", {}))
+
+
+def is_simulated(value: JsonValue) -> bool:
+    """Whether a value contains a text of a simulated result."""
+    return _SIMULATED.search(json.dumps(value)) is not None
+
+
+def rejects_only_simulated(error: ValidationError) -> bool:
+    """Whether arguments are invalid only because they contain simulated texts, such as an id of the wrong form."""
+    return all(problem["type"] not in _WRONG_FIELDS and is_simulated(problem["input"]) for problem in error.errors())
+
+
+def _simulate(schema: JsonValue, text: str, definitions: JsonValue) -> JsonValue:
+    match schema:
+        case {"$ref": str(reference)} if isinstance(definitions, dict):
+            name = reference.rpartition("/")[2]
+            # Without the definition itself, so that a model that contains itself has an end.
+            others = {other: part for other, part in definitions.items() if other != name}
+            return _simulate(definitions.get(name), text, others)
+        case {"anyOf": [first, *_]}:
+            return _simulate(first, text, definitions)
+        case {"type": "object", "properties": dict(fields)}:
+            return {name: _simulate(field, text, definitions) for name, field in fields.items()}
+        case {"type": "array", "items": items}:
+            return [_simulate(items, text, definitions)]
+        case {"type": str(kind)}:
+            scalars: JsonObject = {"string": text, "integer": 1, "number": 1, "boolean": False}
+            return scalars.get(kind, {})
+        case _:
+            return {}

@@ -11,7 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Self
 
 from pydantic import BaseModel, JsonValue
@@ -20,8 +21,8 @@ from temporalio import workflow
 from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.once import find_earlier
 from countermand.saga.execution.step import Step
+from countermand.saga.execution.step_locks import find_earlier
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.policy import Policy
@@ -29,17 +30,21 @@ from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaR
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.policy.approvals import Approvals, approval_rule
-from countermand.saga.policy.arguments import parse_arguments, stored_arguments
-from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
-from countermand.saga.policy.completeness import check_complete
-from countermand.saga.policy.limits import Spending, purchase_of
-from countermand.saga.policy.overlaps import Deferred, OpenCall
-from countermand.saga.policy.owners import check_owner
-from countermand.saga.policy.ownership import foreign_id, owned_ids
-from countermand.saga.policy.reservation import Reservations
+from countermand.saga.policy.calls import (
+    Admitted,
+    Call,
+    Caller,
+    Consent,
+    Verdict,
+    is_simulated,
+    parse_arguments,
+    simulated_result,
+    stored_arguments,
+)
+from countermand.saga.policy.daily_limits import Reservations
+from countermand.saga.policy.limits import Spending, check_complete, purchase_of
+from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids, passages_of, said_by_user
 from countermand.saga.policy.session import SessionState
-from countermand.saga.policy.simulated_values import is_simulated, simulated_result
-from countermand.saga.policy.taint import passages_of, said_by_user
 
 _MAX_NAME = 80
 
@@ -251,7 +256,7 @@ class Guard:
         self.seen = self.seen.merged(SessionState(tainted=with_files, passages=said))
 
     def simulate(self, call: Call, step_no: int) -> JsonValue:
-        """In a dry run, count a call as made, and return a result for it."""
+        """Count a dry run's call as made, and return a made-up result for it."""
         result = simulated_result(call.tool.result, step_no)
         self.simulated = [*(self.simulated or ()), call]
         self.remember(call, result)
@@ -392,3 +397,35 @@ class Guard:
 def _pays(payment: Step | Call, call: Call) -> bool:
     same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
     return payment.tool.name == call.tool.paid_by and same_purchase
+
+
+# Calls that a caller makes concurrently. An irreversible one runs only if the others succeed.
+#
+# The executor knows only the steps that run. Here a call counts from its arrival, also while it waits for its price or
+# its approval.
+
+
+class Deferred(ToolRefused):
+    """An irreversible call will be sent again after its approval. It has not failed, and another one may come first."""
+
+
+@dataclass(eq=False)
+class OpenCall:
+    """A call, with those that were open when it arrived, and those that arrived while it was open."""
+
+    earlier: list["OpenCall"]
+    later: list["OpenCall"] = field(default_factory=list)
+    step: Step | None = None
+    ended: bool = False
+    deferred: bool = False
+
+    async def others_succeed(self) -> bool:
+        """Wait for the overlapping calls; whether all of them were done."""
+        await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
+        return all(call.step and (call.step.queued or call.step.outcome is Outcome.DONE) for call in self._awaited())
+
+    def _awaited(self) -> list["OpenCall"]:
+        """All but those that wait for this one: later irreversible calls, and from the first that these pay for."""
+        pivots = {call: call.step.tool.name for call in (self, *self.later) if call.step and call.step.irreversible}
+        independent = takewhile(lambda call: not call.step or call.step.tool.paid_by not in pivots.values(), self.later)
+        return [call for call in (*self.earlier, *(c for c in independent if c not in pivots)) if not call.deferred]

@@ -10,10 +10,9 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
+from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.step import Step
-from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.model.reports import Cause, CauseKind, PlanLine
-from countermand.saga.model.scripts import (
+from countermand.saga.model.activity_inputs import (
     CHECK_ARGUMENTS,
     CONTINUE_SCRIPT,
     MAX_CALLS,
@@ -24,14 +23,58 @@ from countermand.saga.model.scripts import (
     PlanScript,
     ScriptProgress,
 )
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.reports import Cause, CauseKind, PlanLine
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
-from countermand.saga.policy.dry_run import DryRun
+from countermand.saga.model.types import Effect, Frozen, JsonObject
+from countermand.saga.policy.approvals import describe_undo
+from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, is_simulated
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.ownership import id_fields
 from countermand.saga.policy.session import SessionState
-from countermand.saga.policy.simulated_values import is_simulated
+
+# The dry run: the steps that the agents would run, without running them.
+
+
+@dataclass
+class DryRun:
+    """Collects the plan of a dry run: the calls that would have been made."""
+
+    plan: list[PlanLine] = field(default_factory=list)
+
+    @staticmethod
+    def skips(call: Call, asks: str | None) -> bool:
+        """Whether a call is simulated. Only a read that needs no approval and has true arguments is made."""
+        return bool(asks) or call.tool.effect is not Effect.READ or is_simulated(call.args)
+
+    async def simulate(self, guard: Guard, call: Call, asks: str | None) -> JsonValue:
+        """Return the result that the model receives instead, and add the call to the plan.
+
+        Reads are only added if they need an approval; ``asks`` is the rule that requires it.
+        """
+        tool = call.tool
+        try:
+            price = call.price or await call_price(tool, call.args)
+        except ToolRefused:
+            price = None
+        pivots = (
+            tool.effect is Effect.IRREVERSIBLE
+            and not tool.outbox
+            and not any(line.point_of_no_return for line in self.plan)
+        )
+        line = PlanLine(
+            no=len(self.plan) + 1,
+            agent=call.caller.agent or "",
+            tool=tool.name,
+            args=call.args,
+            price=price,
+            undo=describe_undo(tool),
+            asks=asks,
+            point_of_no_return=pivots,
+        )
+        if tool.effect is not Effect.READ or line.asks:
+            self.plan.append(line)
+        return guard.simulate(call, line.no)
 
 
 class ScriptResult(Frozen):

@@ -5,9 +5,9 @@ from pydantic import Field
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, Frozen, JsonObject
+from countermand.saga.model.usage import Used
 from countermand.saga.policy.limits import Expense
-from countermand.saga.policy.model_budgets import Used
-from countermand.saga.policy.taint import Passage, newest, untrusted_values
+from countermand.saga.policy.ownership import Passage, names_target, newest, untrusted_values
 
 MAX_OWNED = 1_000
 """The number of ids that a session keeps, the newest ones: its state has to fit into a payload."""
@@ -51,6 +51,6 @@ class SessionState(Frozen):
 
     def taints(self, tool: AnyTool, args: JsonObject, policy: Policy) -> bool:
         """Whether a call needs an approval because of what the session has read."""
-        if tool.effect is not Effect.READ and (tool.sensitive is None or policy.taint == "strict"):
+        if tool.effect is not Effect.READ and (policy.taint == "strict" or not names_target(tool, args)):
             return self.tainted
         return bool(self.untrusted_values(tool, args))

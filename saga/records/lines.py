@@ -10,12 +10,12 @@ from datetime import datetime
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.id_fields import kind_of
 from countermand.saga.model.masking import masked
-from countermand.saga.model.money import Money, in_major_units
+from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.reports import Cause, Compensation, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Outcome
+from countermand.saga.model.values import kind_of
 
 _FIELD = re.compile(r"\{(\w+)\}")
 _LONGEST_SUMMARY, _LONGEST_VALUE, _MAX_TERMS = 200, 60, 1_000

@@ -5,13 +5,12 @@ from datetime import UTC, datetime, timedelta
 
 from temporalio.client import Client, WorkflowExecution
 
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.search_attributes import SAGA_STATE, SAGA_USER, owner_query
+from countermand.saga.history.requests import SAGA_STATE, SAGA_USER, if_found, owner_query
 from countermand.saga.history.steps import recorded_steps
+from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Effect, Frozen, Principal
-from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.records.lines import SagaLine, Search, contents_of
 from countermand.saga.records.store import records_of
 

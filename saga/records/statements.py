@@ -9,10 +9,10 @@ from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exi
 from sqlalchemy.orm import aliased
 
 from countermand.saga.audit.chain import RecordSeal
+from countermand.saga.audit.checks import StoredClosing
 from countermand.saga.audit.database import ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
-from countermand.saga.audit.record_checks import StoredClosing
 from countermand.saga.history.closed import ClosedSaga
-from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.model.ids import StepKey
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
@@ -44,7 +44,7 @@ class Closing(NamedTuple):
 
 
 def microseconds(time: datetime) -> int:
-    """A time as the tables have it."""
+    """Convert a time to microseconds since the epoch, as the tables store it."""
     return (time - EPOCH) // timedelta(microseconds=1)
 
 

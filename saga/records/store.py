@@ -1,29 +1,39 @@
-"""Reads, searches and deletes the records of closed sagas."""
+"""Writes, reads, searches and deletes the records of closed sagas."""
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import NamedTuple, TypeVar, TypeVarTuple
 
 from pydantic import BaseModel
 from sqlalchemy import Engine, Row, Select, select
+from temporalio import activity
 from temporalio.api.common.v1 import Payloads
 from temporalio.client import Client
+from temporalio.exceptions import ApplicationError
+from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
+from countermand.saga.audit.checks import StoredClosing, closings_of, record_fault
 from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow, reading, truncate_journal, writing
-from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaEntries
 from countermand.saga.audit.keys import Keyring
-from countermand.saga.audit.record_checks import StoredClosing, closings_of, record_fault
+from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
-from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.history.runs import read_left_out
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import AuditError
+from countermand.saga.model.ids import StepKey
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.retries import APPEND
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import statements
 from countermand.saga.records.lines import SagaLine, Search, contents_of
-from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
+from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by, write
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 ColumnsT = TypeVarTuple("ColumnsT")
@@ -214,3 +224,40 @@ async def _sealed(client: Client, value: BaseModel) -> bytes:
 
 async def _unsealed(client: Client, sealed: bytes, model: type[ModelT]) -> ModelT:
     return (await client.data_converter.decode(Payloads.FromString(sealed).payloads, [model]))[0]
+
+
+# The activity that appends a saga's entries to the audit log, and writes its record in the same transaction.
+
+
+class AuditWriter(Interceptor):
+    """Holds the log that the activity ``append`` writes to, and has every saga of its worker audited."""
+
+    def __init__(self, log: AuditLog) -> None:
+        self._log = log
+
+    @override
+    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
+        input.unsafe_extern_functions[HAS_LOG] = lambda: True
+
+    @activity.defn(name=APPEND)
+    async def append(self, entries: SagaEntries, closed: ClosedSaga | None) -> Receipt:
+        """Append the entries. Repeating the call returns the receipt of the first."""
+        if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
+            # Whoever can write to Temporal could have a truncated log excused, without the key.
+            raise ApplicationError("only 'countermand restore' declares a restore", non_retryable=True)
+        record = None
+        if closed is not None:
+            steps = tuple([await _in_full(step) for step in closed.steps])
+            closed = closed.model_copy(update={"steps": steps, "task_queue": activity.info().task_queue})
+            record = partial(write, await prepare(activity.client(), closed))
+        return await asyncio.to_thread(self._log.append, entries.saga_id, entries.entries, record)
+
+
+async def _in_full(step: RecordedStep) -> RecordedStep:
+    """A step with the values that were too large to carry: the record outlives the history that has them."""
+    if step.left_out is not None:
+        # If they are lost, the log still gets its entries, and an undo of this step reports the loss.
+        with suppress(ApplicationError):
+            args, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+            return step.model_copy(update={"args": args, "result": result, "left_out": None})
+    return step

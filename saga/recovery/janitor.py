@@ -1,19 +1,162 @@
-"""The janitor's workflow: one sweep. A Temporal Schedule starts it again and again."""
+"""The janitor finds the sagas whose workflow closed before they ended, and recovers them."""
 
-from datetime import timedelta
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
-from temporalio import workflow
-from temporalio.common import RetryPolicy
+from pydantic import Field
+from temporalio import activity, workflow
+from temporalio.client import (
+    Client,
+    Schedule,
+    ScheduleActionStartWorkflow,
+    ScheduleAlreadyRunningError,
+    ScheduleIntervalSpec,
+    ScheduleOverlapPolicy,
+    SchedulePolicy,
+    ScheduleSpec,
+    ScheduleUpdate,
+    WorkflowExecution,
+)
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
-from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.sweep import Sweep, SweepInput, sweep_activity
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.journal import slim
+from countermand.saga.execution.step import Step
+from countermand.saga.history.closed import closed_sagas_of
+from countermand.saga.history.requests import SAGA_STATE, if_found
+from countermand.saga.history.restored import was_held, was_stopped
+from countermand.saga.history.runs import all_steps, inherited_options, quoted, read_execution
+from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
+from countermand.saga.model.reports import UNFINISHED, SagaState
+from countermand.saga.model.retries import APPEND, HEARTBEAT_TIMEOUT, RETRY_ACTIVITY, Retry
+from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.types import Frozen, SagaOptions
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.residuals import CUT_OFF
+from countermand.saga.recovery.stuck import read_backlog, stuck_workflows
+from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
+
+LEFT_UNFINISHED = (
+    f"((SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running') "
+    "OR (SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')))"
+)
+"""The query for closed workflows whose saga may not have ended."""
 
 VISIBILITY_LAG = timedelta(minutes=1)
 """How late a closed workflow may appear in a listing."""
 
 FULL_SWEEP_EVERY = 60
 """Every 60th sweep looks at all closed sagas within retention, the others only at those that closed recently."""
+
+SWEEP_EVERY = timedelta(seconds=10)
+
+OVERDUE_AFTER = timedelta(minutes=1)
+"""How old the last sweep may be before the janitor counts as unhealthy."""
+
+JANITOR = "janitor"
+"""The schedule's id."""
+
+
+# Sweep: find the sagas whose workflow closed before they ended, and recover each.
+
+
+class SweepInput(Frozen):
+    """Which closed workflows to look at: those that closed after ``since``, or all; of one saga, or of every saga."""
+
+    since: datetime | None = None
+    saga_id: str | None = None
+    options: SagaOptions = SagaOptions()
+
+
+class Sweep(Frozen):
+    """The result of a sweep."""
+
+    began: datetime
+    number: int = 1
+    examined: int = 0
+    recovered: tuple[str, ...] = ()
+    problems: tuple[str, ...] = Field(default=(), description="Sagas that could not be examined, and why.")
+    stuck: tuple[str, ...] = Field(
+        default=(), description="Running workflows that make no progress; a full sweep looks at all kinds of them."
+    )
+
+
+async def sweep(client: Client, look: SweepInput) -> Sweep:
+    """Recover every saga whose workflow closed before it ended. Safe to run concurrently with another sweep.
+
+    An error with one saga does not stop the others: it is in ``problems``, and the next sweep tries again.
+    """
+    began = datetime.now(UTC)
+    query = LEFT_UNFINISHED
+    if look.since is not None:
+        query += f" AND CloseTime >= '{look.since.isoformat()}'"
+    if look.saga_id is not None:
+        query += f" AND WorkflowId IN ({', '.join(map(quoted, workflow_ids_of(look.saga_id)))})"
+    candidates: dict[str, list[WorkflowExecution]] = {}
+    async for run in client.list_workflows(query):
+        candidates.setdefault(saga_id_of(run.id), []).append(run)
+    recovered: list[str] = []
+    problems: list[str] = []
+    for saga_id in sorted(candidates):
+        try:
+            if await recover(client, saga_id, look.options):
+                recovered.append(saga_id)
+            for run in candidates[saga_id]:
+                if await recover_superseded(client, run, look.options):
+                    recovered.append(saga_id)
+                if run.status in CUT_OFF and run.typed_search_attributes.get(SAGA_STATE) != SagaState.OPEN:
+                    await resume_append(client, run)
+        except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
+            problems.append(f"{saga_id}: {type(error).__name__}: {error}")
+    stuck = await stuck_workflows(client, everything=look.since is None)
+    return Sweep(
+        began=began,
+        examined=len(candidates),
+        recovered=tuple(recovered),
+        problems=tuple(problems),
+        stuck=tuple(workflow.line for workflow in stuck),
+    )
+
+
+@activity.defn(name="sweep")
+async def sweep_activity(look: SweepInput) -> Sweep:
+    """``sweep`` as an activity of the janitor's workflow."""
+    async with heartbeats():
+        swept = await sweep(activity.client(), look)
+        await _delete_expired_records(activity.client())
+    await _measure(activity.client(), swept)
+    for alert in (*swept.problems, *swept.stuck):
+        activity.logger.error("needs a person: %s", alert)
+    return swept
+
+
+async def _measure(client: Client, swept: Sweep) -> None:
+    """Report what the janitor knows. Each worker reports the sweeps that it ran: only the newest one is current."""
+    meter = activity.metric_meter()
+    began = int(swept.began.timestamp())
+    meter.create_gauge("countermand_last_sweep_seconds", "The time of the last sweep, since 1970.").set(began)
+    meter.create_gauge("countermand_stuck_workflows", "Workflows that make no progress.").set(len(swept.stuck))
+    backlog = await read_backlog(client)
+    for name, description, count in (
+        ("countermand_open_residuals", "Sagas whose effects wait for a decision.", backlog.needs_attention),
+        ("countermand_slow_rollbacks", "Sagas that have retried an undo for five minutes.", backlog.slow_rollbacks),
+        ("countermand_audit_backlog", "Sagas whose entries are not in the audit log yet.", backlog.audit_appends),
+    ):
+        meter.create_gauge(name, description).set(count)
+
+
+async def _delete_expired_records(client: Client) -> None:
+    if records := closed_sagas_of(client):
+        try:
+            await asyncio.wait_for(records.delete_expired(), timeout=5)
+        except Exception as error:  # noqa: BLE001 - recovery must not depend on the database; the next sweep continues
+            activity.logger.warning("not all expired records were deleted: %r", error)
+
+
+# The janitor's workflow: one sweep. A Temporal Schedule starts it again and again.
 
 
 @workflow.defn(name="Janitor")
@@ -34,3 +177,112 @@ class Janitor:
             retry_policy=RetryPolicy(maximum_attempts=3),
         )
         return done.model_copy(update={"number": number})
+
+
+# The janitor's schedule, which sweeps every few seconds, and its health.
+
+
+class JanitorHealth(Frozen):
+    """When the janitor last swept, and what is wrong with it; ``problem`` is empty if nothing is."""
+
+    last_sweep: datetime | None = None
+    problem: str = ""
+
+
+async def schedule_janitor(
+    client: Client, options: SagaOptions, *, task_queue: str, every: timedelta = SWEEP_EVERY
+) -> None:
+    """Create the janitor's schedule, or update the existing one. A paused janitor stays paused."""
+    action = ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue)
+    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP, catchup_window=timedelta(minutes=1))
+    schedule = Schedule(action=action, spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=every)]), policy=policy)
+    try:
+        await client.create_schedule(JANITOR, schedule)
+    except ScheduleAlreadyRunningError:
+        await client.get_schedule_handle(JANITOR).update(
+            lambda known: ScheduleUpdate(replace(schedule, state=known.description.schedule.state))
+        )
+
+
+async def janitor_health(client: Client) -> JanitorHealth:
+    """Read when the janitor last swept. It is overdue if no worker runs: an unfinished sweep blocks the next."""
+    janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
+    if janitor is None:
+        return JanitorHealth(problem="the janitor has no schedule: run 'countermand setup' to create it")
+    actions = janitor.info.recent_actions
+    last = actions[-1].started_at if actions else janitor.info.created_at
+    age = datetime.now(UTC) - last
+    problem = ""
+    if janitor.schedule.state.paused:
+        problem = "the janitor is paused, so no saga is recovered: unpause the Temporal schedule 'janitor'"
+    elif age > OVERDUE_AFTER:
+        problem = f"the janitor last swept {age.total_seconds():.0f} s ago: is a worker running on its task queue?"
+    return JanitorHealth(last_sweep=last, problem=problem)
+
+
+async def clock_ahead(client: Client) -> timedelta:
+    """How far this machine's clock is ahead of Temporal's, at least; negative if it is behind.
+
+    The next sweep is always due within the schedule's interval by Temporal's clock. A paused janitor has none.
+    """
+    janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
+    if janitor is None or janitor.schedule.state.paused or not janitor.info.next_action_times:
+        return timedelta()
+    due, now = janitor.info.next_action_times[0], datetime.now(UTC)
+    return max(now - due, timedelta()) or min(now - due + janitor.schedule.spec.intervals[0].every, timedelta())
+
+
+# Recovers a saga that was cut off, and whose workflow id was used again before the janitor found it.
+
+
+async def recover_superseded(client: Client, run: WorkflowExecution, options: SagaOptions) -> bool:
+    """Roll back an earlier execution of an id, as the saga ``<id>:<execution>``; returns whether that was started."""
+    state = SagaState(run.typed_search_attributes.get(SAGA_STATE, SagaState.OPEN))
+    if run.status is None or run.status not in CUT_OFF or state not in UNFINISHED or run.id != saga_id_of(run.id):
+        return False
+    execution = await read_execution(client, run.id, run.run_id)
+    if execution in {None, await read_execution(client, run.id)} or await _was_reset(client, run, execution):
+        return False
+    if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
+        return False
+    steps = await all_steps(client, run.id, execution)
+    if all(Step.of(step, tools_of(client)).settled for step in steps):
+        return False
+    if await was_held(client, f"{run.id}:{execution}"):
+        return False
+    start = UndoSagaInput(
+        saga_id=f"{run.id}:{execution}",
+        reason=f"the saga's workflow was {run.status.name.lower()}, and its id was used again",
+        why=Lost(closed_as=run.status.name.lower(), found=state),
+        steps=slim(steps),
+        options=await inherited_options(client, run.id, options),
+    )
+    return await start_undo(client, start, run.task_queue)
+
+
+async def _was_reset(client: Client, run: WorkflowExecution, execution: str | None) -> bool:
+    """Whether a later run continued the same execution; it may have committed."""
+    async for other in client.list_workflows(f"WorkflowId = {quoted(run.id)}"):
+        later = other.close_time is None or other.close_time > (run.close_time or run.start_time)
+        if later and await read_execution(client, run.id, other.run_id) == execution:
+            return True
+    return False
+
+
+# Audit entries of a saga that had ended, and whose workflow was terminated before they reached the log.
+
+
+async def resume_append(client: Client, run: WorkflowExecution) -> None:
+    """Append the entries that a closed run had submitted. The log ignores entries that it already has."""
+    async for event in client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history_events():
+        task = event.activity_task_scheduled_event_attributes
+        if task.activity_type.name == APPEND:
+            arguments = await client.data_converter.decode(task.input.payloads)
+            with suppress(WorkflowAlreadyStartedError):
+                await client.start_workflow(
+                    RETRY_ACTIVITY,
+                    Retry(activity=APPEND, args=tuple(arguments)),
+                    id=f"{AUDIT}{run.id}",
+                    task_queue=run.task_queue,
+                    id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
+                )

@@ -8,30 +8,29 @@ from enum import Enum, auto
 from pydantic import AliasPath, BaseModel, Field
 from temporalio.client import Client, WorkflowExecutionStatus
 
+from countermand.saga.execution.journal import slim
 from countermand.saga.execution.residuals import ResidualsInput
-from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.ledgers import (
+from countermand.saga.history.requests import read_start_input
+from countermand.saga.history.restored import was_held
+from countermand.saga.history.runs import (
     all_steps,
     describe_workflow,
     inherited_options,
 )
-from countermand.saga.history.restored import was_held
-from countermand.saga.history.start_input import read_start_input
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
-from countermand.saga.policy.completeness import irreversible_steps_if_whole
-from countermand.saga.recovery.described_tools import tools_for
+from countermand.saga.policy.limits import irreversible_steps_if_whole
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
 from countermand.saga.recovery.sagas import deciding_run, final_state
-from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
+from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo, tools_for
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,15 +10,14 @@ from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFai
 
 from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.signatures import sign
+from countermand.saga.execution.journal import slim
 from countermand.saga.execution.residuals import Decided, Decision, ResidualsInput, ResidualsWorkflow
-from countermand.saga.execution.slim_steps import slim
-from countermand.saga.history.ledgers import describe_workflow
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.requests import if_found, read_start_input
 from countermand.saga.history.restored import AFTER_BACKUP, RESTORED, after_backup, for_a_person, was_held
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import SagaReport, SagaState
-from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.sagas import read_residuals
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}

@@ -14,24 +14,21 @@ from functools import partial
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDConflictPolicy
 
+from countermand.saga.execution.journal import slim
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
-from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.closed import read_closed
-from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, read_execution
-from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.requests import SAGA_STATE, StoredData, bounded_gather, if_found, initial_state, owner_in
 from countermand.saga.history.restored import RESTORED, STOPPED, after_backup, for_a_person
-from countermand.saga.history.search_attributes import SAGA_STATE, initial_state, owner_in
-from countermand.saga.history.start_input import StoredData
+from countermand.saga.history.runs import all_steps, describe_workflow, inherited_options, read_execution
 from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.idempotency_keys import execution_of
+from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, execution_of, saga_id_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, SagaOptions, StepContext
-from countermand.saga.model.workflow_ids import COMPLETION, LATE, RESIDUALS, saga_id_of
+from countermand.saga.recovery.janitor import LEFT_UNFINISHED
 from countermand.saga.recovery.recover import RecoveryAction, decide_recovery, read_snapshot
 from countermand.saga.recovery.sagas import workflows_of
-from countermand.saga.recovery.sweep import LEFT_UNFINISHED
 
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}

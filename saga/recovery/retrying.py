@@ -5,9 +5,9 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 
+from countermand.saga.model.ids import AUDIT, saga_id_of
 from countermand.saga.model.retries import APPEND, HOLD_LATE, RETRY_ACTIVITY, SEND, Retry
-from countermand.saga.model.workflow_ids import AUDIT, saga_id_of
-from countermand.saga.notifications.notification import Notification, notify, this_hour
+from countermand.saga.notifications import Notification, notify, this_hour
 
 _ATTEMPT_SECONDS = {APPEND: 30, HOLD_LATE: 60, SEND: 120}
 _ALERT_AFTER_SECONDS = 60

@@ -6,19 +6,18 @@ from datetime import timedelta
 
 from temporalio.client import Client, WorkflowExecutionStatus
 
-from countermand.saga.execution.slim_steps import slim
+from countermand.saga.execution.journal import slim
 from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
-from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga, quoted
 from countermand.saga.history.restored import was_held
+from countermand.saga.history.runs import all_steps, describe_workflow, inherited_options, predates_saga, quoted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import RECOVER, REVOKE
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
-from countermand.saga.model.workflow_ids import RECOVER, REVOKE
-from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.stuck import why_stuck
-from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput, start_undo
+from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput, start_undo, tools_for
 
 _WORKER_WITHIN = timedelta(seconds=15)
 _LOOK_EVERY = 2.0

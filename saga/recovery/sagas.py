@@ -17,14 +17,14 @@ from temporalio.client import (
 from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
-from countermand.saga.audit.errors import AuditError
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.history.closed import read_closed, why_gone
-from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
+from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.history.restored import AFTER_BACKUP, was_held
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.runs import all_steps, describe_workflow, predates_saga, quoted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import AuditError, CountermandError
+from countermand.saga.model.ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import (
     ApprovalRequest,
     Cause,
@@ -38,7 +38,6 @@ from countermand.saga.model.reports import (
     StepReport,
 )
 from countermand.saga.model.types import Frozen
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
@@ -222,7 +221,7 @@ async def read_state(client: Client, saga_id: str) -> SagaState | None:
 
 
 async def _recorded_report(client: Client, saga_id: str, state: SagaState) -> SagaReport | None:
-    """Without a worker, only a saga's record says why it ended, and what remained then."""
+    """Read from a saga's record why it ended and what remained then, for when no worker answers."""
     with suppress(CountermandError):
         if (recorded := await _from_record(client, saga_id)).state is state:
             return recorded.as_report().model_copy(update={"steps": ()})

@@ -1,8 +1,10 @@
 """Stuck workflows: they are running, but no worker completes their workflow task; with the cause, and how to fix it."""
 
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 
+from pydantic import Field
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType, WorkflowTaskFailedCause
 from temporalio.api.history.v1 import WorkflowTaskFailedEventAttributes
@@ -10,15 +12,19 @@ from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverse
 from temporalio.client import Client
 from temporalio.client import WorkflowExecution as Listed
 
-from countermand.saga.history.ledgers import describe_workflow, quoted
+from countermand.saga.execution.residuals import SLOW, SLOW_AFTER
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.history.steps import failure_message
-from countermand.saga.model.errors import ToolMissing
+from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.history.steps import RecordedStep, failure_message
+from countermand.saga.model.errors import ToolError, ToolMissing
+from countermand.saga.model.ids import AUDIT, NOTIFY
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.retries import RETRY_ACTIVITY
-from countermand.saga.model.types import Frozen, Text
+from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.types import Effect, Frozen, Text
+from countermand.saga.model.values import UNRECORDED, load_recorded
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.model.workflow_ids import AUDIT, NOTIFY
+from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""
@@ -164,3 +170,88 @@ async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailed
     failed = EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED
     event = next((event for event in response.history.events if event.event_type == failed), None)
     return None if event is None else event.workflow_task_failed_event_attributes
+
+
+# Counts the work that sagas have left unfinished, for ``doctor``, the metrics and the page.
+
+
+class Backlog(Frozen):
+    """The numbers of sagas whose work is unfinished, by kind."""
+
+    needs_attention: int = Field(default=0, description="With a step in doubt, or an undo that failed for good.")
+    rolling_back: int = Field(default=0, description="Whose rollback continues after their caller got its answer.")
+    slow_rollbacks: int = Field(default=0, description="Of these, those that have retried an undo for five minutes.")
+    audit_appends: int = Field(default=0, description="Whose entries could not be appended to the audit log yet.")
+
+
+async def read_backlog(client: Client) -> Backlog:
+    """The backlog of the whole namespace."""
+
+    async def running(query: str) -> int:
+        return (await client.count_workflows(f"{query} AND ExecutionStatus = 'Running'")).count
+
+    healing = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
+    began = (datetime.now(UTC) - SLOW_AFTER).isoformat()
+    older = client.list_workflows(f"{healing} AND ExecutionStatus = 'Running' AND StartTime < '{began}'")
+    return Backlog(
+        needs_attention=await running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
+        rolling_back=await running(healing),
+        slow_rollbacks=sum([SLOW in execution.raw_info.memo.fields async for execution in older]),
+        audit_appends=await running(f"WorkflowType = '{RETRY_ACTIVITY}' AND WorkflowId STARTS_WITH '{AUDIT}'"),
+    )
+
+
+# Steps that this process could not undo, because it lacks their tool or reads their values differently.
+
+
+class StrandedStep(Frozen):
+    """A step whose effect could not be undone any more, and why."""
+
+    saga_id: str
+    step_no: int
+    tool: str
+    problem: Text
+
+
+async def stranded_steps(client: Client, task_queues: Collection[str] = ()) -> list[StrandedStep]:
+    """The steps in effect that this process's tools could not undo, of the sagas within Temporal's retention.
+
+    An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
+
+    Args:
+        client: Has the tools.
+        task_queues: Those of the applications to check; by default all sagas are checked.
+    """
+    by_saga = await bounded_gather(
+        lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client, task_queues))
+    )
+    return [step for steps in by_saga for step in steps]
+
+
+async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
+    saga = await read_recorded_saga(client, saga_id)
+    return [
+        StrandedStep(saga_id=saga_id, step_no=step.no, tool=step.tool, problem=problem)
+        for step in (saga.steps if saga else ())
+        if step.in_effect and (problem := _problem(step, tools_of(client)))
+    ]
+
+
+def _problem(step: RecordedStep, tools: Toolset) -> str:
+    """Why a step could not be undone; empty if it could, or never could."""
+    tool = tools.find(step.tool)
+    if tool is None:
+        return "unknown tool"
+    if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:
+        return ""
+    try:
+        load_recorded(tool.args, step.args)
+    except ValueError as error:
+        return f"its arguments are no longer valid: {as_one_line(error)}"
+    try:
+        if step.result not in (None, UNRECORDED) and not tool.undoes_by_key:
+            result = load_recorded(tool.result, step.result)
+            _ = tool.restore and tool.restore(result)
+    except (ValueError, ToolError) as error:
+        return f"its result can't be read: {as_one_line(error)}"
+    return ""

@@ -11,24 +11,32 @@ from typing import cast, get_args, get_origin
 
 import pytest
 
-from countermand import SagaTool
+from countermand.tools import SagaTool
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind ChatModel Cipher Compaction
-        Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
-        Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
-        IdempotencyError
-        Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
-        KeepOpenMiddleware LedgerSummaryMiddleware ModelUnavailable
-        Pack PartlyDone
-        Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
-        Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState
-        SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable ThreadState Tool
-        ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
-        TurnResult Undone Usage Used Verdict callback_url compensable irreversible read_only
-        abort_transaction plan_script_tool run_script served_tools transaction undo_to
+        Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin Execution Failed Frozen Guarantees
+        IdempotencyError KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring PartlyDone Pending Plan
+        PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Settings StepContext Team ToolRefused
+        ToolUnavailable Toolset TransactionBlock Trust Undone abort_transaction callback_url compensable irreversible
+        read_only transaction
+    """,
+    "countermand.agents": """
+        BatchRecord ChatModel Compaction Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
+        ServedGraph ThreadState TurnResult plan_script_tool run_script undo_to
+    """,
+    "countermand.cache": """
+        Cipher Connection ContextCache Feed
+    """,
+    "countermand.saga": """
+        ApprovalRequest AuditLog Cause CauseKind Compensation LockWait ModelCost NoTransaction Outcome PendingStep
+        PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaOptions SessionState StepReport
+        TemporalUnreachable ToolMissing Usage Used Verdict served_tools
+    """,
+    "countermand.tools": """
+        CallPolicy Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
+        SagaTool Tool ToolDeclarationError ToolOptions
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
@@ -187,4 +195,4 @@ def test_documentation_and_examples_import_only_public_names(path: Path) -> None
     found = re.findall(r"^\s*(?:from|import) (countermand[\w.]*)", path.read_text("utf-8"), re.MULTILINE)
     internal = [module for module in found if module not in PUBLIC]
 
-    assert not internal, "import it from countermand, countermand.testing or countermand.operations"
+    assert not internal, "import it from one of the public packages"

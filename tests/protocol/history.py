@@ -12,9 +12,9 @@ from temporalio.converter import DataConverter
 from countermand.saga.execution.resets import steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, decode, delivery_in, recorded_steps, scheduled_event_id
-from countermand.saga.locks.table import Answer
+from countermand.saga.locks.service import Answer
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
@@ -30,7 +30,7 @@ from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
-from countermand.saga.policy.reservation import reserve_limit
+from countermand.saga.policy.daily_limits import reserve_limit
 from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput
 from tests.protocol import executor
 from tests.protocol.state import Call, Ledger, Run, RunState, Step, Tool, Undo

@@ -32,7 +32,7 @@ BREAKS = {
     "swapped compensations": Break(
         bundle="cancelled",
         change=Change(
-            file="saga/execution/rollback.py",
+            file="saga/execution/executor.py",
             old="in reversed(later) if",
             new="in later if",
         ),

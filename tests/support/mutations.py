@@ -41,7 +41,7 @@ EXECUTOR = {
     ),
     "without the shield": Mutation(
         f"{_EXECUTION}/test_cancel.py::test_a_cancel_does_not_interrupt_a_running_undo",
-        (Change("saga/execution/uninterrupted.py", "await asyncio.shield(task)\n", "await task\n"),),
+        (Change("saga/model/in_workflow.py", "await asyncio.shield(task)\n", "await task\n"),),
     ),
     "without the check for a swallowed cancel": Mutation(
         f"{_EXECUTION}/test_cancel.py::test_a_cancel_during_undo_to_undoes_the_remaining_steps_too",
@@ -69,7 +69,7 @@ EXECUTOR = {
     ),
     "with the undos in forward order": Mutation(
         f"{_EXECUTION}/test_outcomes.py::test_steps_are_undone_in_reverse",
-        (Change("saga/execution/rollback.py", "in reversed(later) if", "in later if"),),
+        (Change("saga/execution/executor.py", "in reversed(later) if", "in later if"),),
     ),
 }
 
@@ -100,16 +100,18 @@ ALL = {
         _LATE,
         (
             Change(
-                "saga/execution/outcomes.py", "ProbeAnswer.NOT_LANDED and step.irreversible:", "ProbeAnswer.NOT_LANDED:"
+                "saga/execution/step_runner.py",
+                "ProbeAnswer.NOT_LANDED and step.irreversible:",
+                "ProbeAnswer.NOT_LANDED:",
             ),
         ),
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change("saga/execution/outcomes.py", "output.attempt > 1", "False"),),
+        (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
     ),
     "simulation that undoes past a failing undo": _simulated(
-        Change("saga/execution/rollback.py", "failing.append(step)", "pass")
+        Change("saga/execution/executor.py", "failing.append(step)", "pass")
     ),
     "simulation that undoes without evidence": _simulated(
         Change("saga/execution/activities.py", "if result is None:", "if False:")
@@ -126,7 +128,7 @@ ALL = {
         f"{_MATRIX}[terminate]",
         (
             Change("tests/system/crash/matrix.py", "BOUND_S = 90.0", "BOUND_S = 15.0"),
-            Change("saga/recovery/sweep.py", "if await recover(", "if False and await recover("),
+            Change("saga/recovery/janitor.py", "if await recover(", "if False and await recover("),
         ),
         "I10: no end within",
     ),

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
 
 from collections.abc import Sequence

@@ -11,9 +11,8 @@ from countermand import Countermand, Plan, Policy
 from countermand.agents.team.packs import Pack
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import Declared
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.testing import CheckReport, Fault, acheck
 from countermand.testing.env import Steps, replay_all
 from order_desk.client import providers_at

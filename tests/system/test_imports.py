@@ -13,7 +13,7 @@ import pytest
         ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.builtin.toolset", {"langgraph", "langchain_core"}),
-        ("countermand.application.front_door", {"sqlalchemy", "cryptography", "redis"}),
+        ("countermand.application.client", {"sqlalchemy", "cryptography", "redis"}),
         ("countermand.runtime.serving", {"apprise", "fastmcp", "genai_prices", "pydantic_monty", "starlette"}),
     ],
 )

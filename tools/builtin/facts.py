@@ -11,7 +11,7 @@ from temporalio.client import WorkflowUpdateFailedError
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Fact, FactConflict, Facts, PutFact
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
 
 ValueT = TypeVar("ValueT", bound=BaseModel)

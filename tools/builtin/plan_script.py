@@ -7,9 +7,8 @@ import asyncio
 
 from temporalio import activity
 
-from countermand._extras import needs_extra
-from countermand.saga.model.errors import PolicyRefused
-from countermand.saga.model.scripts import (
+from countermand._imports import needs_extra
+from countermand.saga.model.activity_inputs import (
     CHECK_ARGUMENTS,
     CONTINUE_SCRIPT,
     Continuation,
@@ -17,9 +16,10 @@ from countermand.saga.model.scripts import (
     PlanScript,
     ScriptProgress,
 )
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
-from countermand.saga.policy.arguments import parse_arguments, stored_arguments
+from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.tools.decorator import read_only
 
 

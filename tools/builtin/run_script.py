@@ -11,7 +11,7 @@ from typing import Literal
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution

@@ -1,12 +1,134 @@
 """The tools that every worker serves."""
 
+import re
+from datetime import timedelta
+
+from pydantic import Field
+from temporalio import activity
+
 from countermand.saga.history.restored import AFTER_BACKUP
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.reports import Residual, SagaReport, SagaState
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.policy.reservation import reserve_limit
-from countermand.tools.builtin.model_budget import extend_model_budget
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
+from countermand.saga.model.usage import ExtendModelBudget, Used
+from countermand.saga.policy.daily_limits import (
+    LimitsInput,
+    ModelUse,
+    count_model_use,
+    reserve_limit,
+    restart_model_use,
+)
+from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
 from countermand.tools.builtin.plan_script import run_plan_script
-from countermand.tools.builtin.revoke_transaction import revoke_transaction
 from countermand.tools.builtin.run_script import run_script
+from countermand.tools.decorator import irreversible, read_only
+from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
+
+_TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
+
+
+# The request to a person to allow more model calls than a budget does, and the count of a tenant's day.
+#
+# No agent has this tool; a saga runs it when a budget is used up (``saga/driven/model_log.py``).
+
+
+class BudgetExtended(Frozen):
+    """The budget is available once more."""
+
+
+@read_only(approval="always").define
+async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
+    """Make a used-up budget for model calls available once more."""
+    # It only reads as far as a saga is concerned: what model calls used stays used, also if the saga is undone.
+    if args.day is not None:
+        day = LimitsInput(tenant=args.tenant, day=args.day)
+        await restart_model_use(activity.client(), day, task_queue=activity.info().task_queue)
+    return BudgetExtended()
+
+
+@activity.defn(name="count_model_use")
+async def count_in_day(day: LimitsInput, used: Used) -> Used:
+    """Count a model call in a tenant's day, and return what all have used."""
+    info = activity.info()
+    call = ModelUse(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
+    return await count_model_use(activity.client(), day, call, task_queue=info.task_queue)
+
+
+# ``revoke_transaction``: undoes a saga that was committed earlier in the conversation.
+
+
+class RevokeTransaction(Frozen):
+    """Which transaction to cancel."""
+
+    saga_id: str | None = Field(
+        default=None,
+        pattern=r"^[A-Za-z0-9._/-]{1,140}$",
+        description="Its saga id. Default: the latest transaction in this conversation that is still in effect.",
+    )
+
+
+class Revoked(Frozen):
+    """The outcome of the cancellation; ``left`` lists the effects that remain."""
+
+    saga_id: str
+    state: SagaState
+    left: tuple[Residual, ...]
+
+
+async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed[Revoked]:
+    saga_id = await _find_saga(call, args)
+    existing = await revocation(activity.client(), saga_id) if saga_id else None
+    if existing is None or existing.by != call.step_key:
+        return Probed(ProbeAnswer.NOT_LANDED)
+    if existing.report is None:
+        return Probed(ProbeAnswer.UNKNOWN)
+    return Probed(ProbeAnswer.LANDED, _revoked(existing.report))
+
+
+@irreversible(
+    probe=_find_revocation,
+    approval="never",
+    guarantees=Guarantees(idempotent=True),
+    cost="free",
+    execution=Execution(timeout=timedelta(minutes=2)),
+    monitoring=Monitoring(summary="Cancellation of an earlier order"),
+    trust=Trust(argument_ids={"saga_id": None}),
+).define
+async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
+    """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
+    saga_id = await _find_saga(call, args)
+    if saga_id is None:
+        raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
+    actor = f"customer:{call.principal.user}" if call.principal.user else "user"
+    try:
+        report = await revoke(activity.client(), saga_id, by=call.step_key, actor=actor, reason="cancelled by the user")
+    except NotRevocable as error:
+        raise ToolRefused(str(error)) from error
+    return _revoked(report)
+
+
+async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
+    """The id of the saga to cancel: one of this conversation, and the same for every attempt of this step."""
+    turn = _TURN.match(call.saga_id)
+    if turn is None:
+        return None
+    earlier = [f"{turn['prefix']}{number}" for number in range(int(turn["turn"]) - 1, 0, -1)]
+    if args.saga_id is not None:
+        # A conversation may cancel only its own transactions.
+        return args.saga_id if args.saga_id in earlier else None
+    for saga_id in earlier:
+        existing = await revocation(activity.client(), saga_id)
+        if existing is not None and existing.by != call.step_key:
+            continue
+        if await revocable(activity.client(), saga_id):
+            return saga_id
+    return None
+
+
+def _revoked(report: SagaReport) -> Revoked:
+    return Revoked(saga_id=report.id, state=report.state, left=tuple(left.for_customer() for left in report.residuals))
+
 
 BUILTIN = Toolset(
     revoke_transaction,

@@ -6,23 +6,27 @@ application lists, and the entries of the ``configurable`` that equal the princi
 entry it gets a placeholder whose use fails the undo.
 """
 
+import asyncio
+import inspect
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import wraps
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self, TypeVar, cast
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
+from countermand.tools.functions import Function
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import block_scope
 from countermand.tools.results import held_result
@@ -33,6 +37,11 @@ Listed = tuple[ContextVar[Any] | str, ...]
 """The context variables, and the names in a ``configurable``, whose values a saga records."""
 
 _SETTING = "configurable."
+
+application_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("application_loop", default=None)
+
+_BLOCKED_AFTER = 1.0
+"""Seconds. A loop that does not respond may be waiting for this very undo, in a synchronous ``with``."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +81,7 @@ class CallContext:
 
     @classmethod
     def restored(cls, recorded: RecordedContext, listed: Listed) -> Self:
-        """As much of it as another process can know. Raises ``ToolUnavailable`` for a variable that is not listed."""
+        """Rebuild a call's context in another process. Raises ``ToolUnavailable`` for an unlisted variable."""
         values = {name: json.loads(text) if text else _unknown(name.removeprefix(_SETTING)) for name, text in recorded}
         settings = {name.removeprefix(_SETTING): values.pop(name) for name in [*values] if name.startswith(_SETTING)}
         variables = {variable.name: variable for variable in listed if not isinstance(variable, str)}
@@ -140,3 +149,46 @@ class _Unknown:
 def _unknown(name: str) -> object:
     # Code that only checks a value's type names that in its error.
     return type(f"{name!r} of the call's configurable", (_Unknown,), {})()
+
+
+# Runs async undos and probes on the application's event loop, to which its clients and pools are bound.
+
+
+def on_application_loop(function: Function) -> Function:
+    """The function, with whatever it leaves to be awaited moved to the application's loop, if that runs."""
+
+    @wraps(function)
+    def call(**arguments: object) -> object:
+        returned = _started(function(**arguments))
+        return _await_there(returned) if inspect.isawaitable(returned) else returned
+
+    return (
+        call
+        if callable(function) and not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function))
+        else function
+    )
+
+
+def _started(returned: object) -> object:
+    """Finish the work that a lambda has only returned: a future, a generator expression, or a list of coroutines."""
+    if isinstance(returned, Future):
+        return cast("Future[object]", returned).result()
+    if inspect.isgenerator(returned) or type(returned) is map:
+        returned = list(cast("Iterable[object]", returned))
+    parts = cast("list[object]", returned) if type(returned) in {list, tuple} else []
+    return _in_order(parts) if any(inspect.isawaitable(part) or type(part) is Future for part in parts) else returned
+
+
+async def _in_order(parts: list[object]) -> list[object]:
+    work = (asyncio.wrap_future(cast("Future[object]", part)) if type(part) is Future else part for part in parts)
+    return [await part if inspect.isawaitable(part) else part for part in work]
+
+
+async def _await_there(work: Awaitable[object]) -> object:
+    loop = application_loop.get()
+    if loop is not None and loop.is_running():
+        responds: Future[None] = Future()
+        loop.call_soon_threadsafe(responds.set_result, None)
+        if (await asyncio.wait([asyncio.wrap_future(responds)], timeout=_BLOCKED_AFTER))[0]:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.wait_for(work, None), loop))
+    return await work

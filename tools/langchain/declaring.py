@@ -13,7 +13,7 @@ from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
 from countermand.saga.model.errors import AtLeastPartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.model.idempotency_keys import is_key
+from countermand.saga.model.ids import is_key
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
@@ -21,9 +21,14 @@ from countermand.saga.model.wording import as_one_line
 from countermand.tools.callbacks import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
-from countermand.tools.langchain.application_loop import on_application_loop
-from countermand.tools.langchain.call_context import with_call_context
-from countermand.tools.langchain.invocation import (
+from countermand.tools.langchain.call_context import on_application_loop, with_call_context
+from countermand.tools.langchain.json_schema import args_model
+from countermand.tools.langchain.results import results_for
+from countermand.tools.langchain.saga_tool import (
+    DECLARED,
+    Definition,
+    SagaTool,
+    StepParameters,
     code_of,
     content_of,
     error_in,
@@ -33,9 +38,6 @@ from countermand.tools.langchain.invocation import (
     run_detached,
     text_of,
 )
-from countermand.tools.langchain.json_schema import args_model
-from countermand.tools.langchain.results import results_for
-from countermand.tools.langchain.saga_tool import DECLARED, Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
 from countermand.tools.results import Results, failure_in, finished, is_partial, result_type
 

@@ -17,7 +17,7 @@ from pydantic_core import ValidationError as PydanticValidationError
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY, is_key
+from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key
 from countermand.saga.model.types import JsonObject
 
 if TYPE_CHECKING:  # older releases have it only in their type stubs

@@ -1,27 +1,34 @@
+# ruff: noqa: SLF001 - ``_run``, ``_arun`` and ``_to_args_and_kwargs`` are the extension points of ``BaseTool``
+# pyright: reportPrivateUsage=false
 """``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
 
 import inspect
-from collections.abc import Mapping, Sequence
+import keyword
+from collections.abc import Collection, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, wraps
 from typing import Annotated, Any, Generic, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langchain_core.tools import BaseTool
-from pydantic import Field, GetPydanticSchema, SkipValidation
+from langchain_core.tools import BaseTool, StructuredTool
+from langchain_core.tools import Tool as SimpleTool
+from langgraph.types import Command
+from pydantic import Field, GetPydanticSchema, JsonValue, SkipValidation
+from pydantic_core import to_json
 from temporalio import activity
 from typing_extensions import override
 
-from countermand.saga.execution.late_attempts import in_thread
-from countermand.saga.model.errors import NoTransaction
+from countermand.saga.execution.activity_calls import in_thread
+from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, ToolUnavailable
+from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import Effect, StepContext
+from countermand.saga.model.types import Effect, StepContext, Undone
 from countermand.tools.callbacks import Declaration
-from countermand.tools.functions import Function
-from countermand.tools.langchain.invocation import code_of, is_async, parse, start
-from countermand.tools.results import Results
+from countermand.tools.functions import Function, call_function, hints_of
+from countermand.tools.results import Results, failure_in
 
 SCOPE = "__countermand"
 """The entry of a run's ``configurable`` that holds its ``Scope``. LangGraph stores no entry with this prefix."""
@@ -74,7 +81,7 @@ class Invocation:
     @cached_property
     def chosen(self) -> dict[str, object]:
         """The arguments without the injected ones."""
-        return self.tool._filter_injected_args(dict(self.arguments))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        return self.tool._filter_injected_args(dict(self.arguments))  # pyright: ignore[reportPrivateUsage]
 
     def run(self, step: StepContext | None) -> object:
         """Run the tool's code in this thread."""
@@ -166,7 +173,7 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
     @cached_property
     @override
     def _injected_args_keys(self) -> frozenset[str]:
-        return self.wrapped._injected_args_keys  # noqa: SLF001 - keeps them out of traces
+        return self.wrapped._injected_args_keys
 
     @property
     def __name__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -222,9 +229,163 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         return await (scope.acall(invocation) if scope else invocation.arun(None))
 
     def _scope(self, config: RunnableConfig) -> Scope | None:
-        """None if the call needs no transaction: it is a read, or part of an undo."""
+        """Return the call's scope, or None if it needs no transaction because it is a read or part of an undo."""
         scope = current_scope(config)
         undoing = activity.in_activity() and ":undo" in activity.info().activity_id
         if scope is None and (self.definition.on_worker or not (undoing or self.declaration.effect is Effect.READ)):
             raise NoTransaction(self.name)
         return scope
+
+
+# Calls the code of a LangChain tool, below its error handling, which would return an error like a result.
+
+
+def is_async(tool: BaseTool) -> bool:
+    """Whether a tool has an asynchronous implementation."""
+    if isinstance(tool, StructuredTool | SimpleTool):
+        return tool.coroutine is not None
+    return type(tool)._arun is not BaseTool._arun
+
+
+def code_of(tool: BaseTool) -> Function:
+    """The function that the tool's author wrote."""
+    return getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
+
+
+def parse(tool: BaseTool, given: str | Mapping[str, object], call_id: str | None = None) -> dict[str, Any]:
+    """A call's validated arguments by name, with the injected ones. Raises ``pydantic.ValidationError``."""
+    if isinstance(tool, SimpleTool) and not isinstance(given, str) and len(given) == 1:
+        # It takes its single input under any name.
+        given = dict(zip(tool.args, given.values(), strict=False))
+    positional, named = tool._to_args_and_kwargs(given if isinstance(given, str) else dict(given), call_id)
+    return {**dict(zip(tool.args if positional else (), positional, strict=False)), **named}
+
+
+def start(
+    tool: BaseTool,
+    arguments: Mapping[str, object],
+    config: RunnableConfig,
+    run_manager: object = None,
+    *,
+    asynchronous: bool,
+) -> object:
+    """Run the tool's code with parsed arguments; returns its result, or a coroutine."""
+    method = tool._arun if asynchronous else tool._run
+    extras: dict[str, object] = {name: config for name, hint in hints_of(method).items() if hint is RunnableConfig}
+    if "run_manager" in inspect.signature(method).parameters:
+        extras["run_manager"] = run_manager
+    return method(*arguments.values(), **extras) if isinstance(tool, SimpleTool) else method(**arguments, **extras)
+
+
+async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> object:
+    """Run the tool's code outside of a graph."""
+    if is_async(tool):
+        return await cast("Any", start(tool, arguments, ensure_config(), asynchronous=True))
+    return await call_function(start, tool, arguments, ensure_config(), asynchronous=False)
+
+
+def message_in(result: object) -> ToolMessage | None:
+    """The message for the model, if a tool has written it itself."""
+    match result:
+        case (ToolMessage() as message) | Command(update={"messages": [*_, ToolMessage() as message]}):
+            return message
+        case tuple([ToolMessage() as message, None]):
+            # From an interceptor of ``langchain-mcp-adapters``.
+            return message
+        case _:
+            return None
+
+
+def error_in(result: object) -> str | None:
+    """The text of the error that a tool returned as a message, instead of raising it."""
+    message = message_in(result)
+    return message.text if message and message.status == "error" else None
+
+
+def content_of(result: object) -> object:
+    """The part of a result that a model reads: without its artifact, its message or its text block around it."""
+    if message := message_in(result):
+        return message.text
+    content: object = cast("Any", result)[0] if type(result) is tuple and result else cast("Any", result)
+    match cast("Any", content)[:1] if type(content) is list else None:
+        case [{"type": "text", "text": str(text)}]:
+            return text
+        case _:
+            return cast("Any", content)
+
+
+def text_of(result: object) -> str:
+    """A result as a model reads it."""
+    content = content_of(result)
+    return content if isinstance(content, str) else to_json(content, fallback=str, bytes_mode="base64").decode()
+
+
+def as_function(tool: BaseTool) -> Function:
+    """A tool as an undo: a function whose parameters are the tool's, including those that only a graph can fill."""
+    tool = getattr(tool, "wrapped", tool)
+    if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
+        raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
+
+    signature, names = inspect.signature(code_of(tool)), dict[str, str]()
+    required: Collection[str] = ()
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
+        schema = tool.args_schema if isinstance(tool.args_schema, dict) else tool.get_input_jsonschema()
+        names = {_parameter_for(tool, name): name for name in (tool.args if "properties" in schema else ())}
+        required = schema.get("required", ())
+        defaults = {parameter: signature.empty if name in required else None for parameter, name in names.items()}
+        signature = inspect.Signature(
+            [
+                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+                for name, default in defaults.items()
+            ]
+        )
+    # None stands for an argument that the call has left out, unless the tool can take it.
+    not_nullable = {name for name in names.values() if name not in required and not _is_nullable(tool.args[name])}
+
+    async def call(**arguments: object) -> object:
+        named = {names.get(parameter, parameter): value for parameter, value in arguments.items()}
+        given = {name: value for name, value in named.items() if value is not None or name not in not_nullable}
+        result = await run_detached(tool, parse(tool, given))
+        if (error := error_in(result)) is not None:
+            raise ToolUnavailable(error)
+        return _answer_in(result) if tool.response_format == "content_and_artifact" else result
+
+    call.__name__, call.__doc__ = tool.name, tool.description
+    vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
+    return call
+
+
+def _parameter_for(tool: BaseTool, name: str) -> str:
+    """The parameter that asks for an argument of an undo's schema."""
+    if is_key(name) or is_original_key(name):
+        return KEY if is_key(name) else ORIGINAL_KEY
+    if not name.isidentifier():
+        raise ToolDeclarationError(f"tool {tool.name!r} can't be an undo, as it takes {name!r}: call it in a function")
+    return f"_{name}" if keyword.iskeyword(name) else name
+
+
+def _is_nullable(field: JsonValue) -> bool:
+    match field:
+        case {"type": "null"}:
+            return True
+        case {"type": [*types]}:
+            return "null" in types
+        case {"anyOf": [*branches]} | {"oneOf": [*branches]}:
+            return any(map(_is_nullable, branches))
+        case _:
+            return False
+
+
+def _answer_in(result: object) -> object:
+    """What an undo says in its content and artifact. MCP adapters put the structured result in the artifact."""
+    artifact = cast("tuple[object, JsonValue]", result)[-1] if type(result) is tuple else None
+    structured = artifact.get("structured_content") if isinstance(artifact, dict) else None
+    if failure_in(structured, {}):
+        return structured
+    match structured:
+        case {"result": False}:
+            return False
+        case {"effective": False}:
+            return Undone(effective=False)
+        case _:
+            return content_of(cast("object", result))

@@ -11,10 +11,17 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 
-from countermand.tools.sandbox.guest import initial_file_system
-from countermand.tools.sandbox.job import Job, Limits, SandboxFailed, SandboxResult, largest_report, parse_outcome
-from countermand.tools.sandbox.microvm import GRACE, find_program
-from countermand.tools.sandbox.process import PATH, read_report
+from countermand.tools.sandbox.job import (
+    PATH,
+    Job,
+    Limits,
+    SandboxFailed,
+    SandboxResult,
+    largest_report,
+    parse_outcome,
+    read_report,
+)
+from countermand.tools.sandbox.microvm import GRACE, find_program, initial_file_system
 
 PINS = Path("/etc/countermand/firecracker.sha256")
 """Names Firecracker's program and an uncompressed Linux kernel, with their SHA-256, as ``sha256sum`` writes them."""

@@ -25,7 +25,7 @@ from pydantic_monty import (
     ResourceLimits,
 )
 
-from countermand.saga.model.scripts import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
+from countermand.saga.model.activity_inputs import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 from countermand.saga.model.types import JSON_OBJECT
 
 MAX_PRINTED = 10_000

@@ -15,8 +15,7 @@ from sqlalchemy.exc import InvalidRequestError
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
-from countermand.tools.sql.images import Change, Image, differing, part, row_name
-from countermand.tools.sql.tables import Definition, Tables, matches
+from countermand.tools.sql.tables import Change, Definition, Image, Tables, differing, matches, part, row_name
 
 COUNTS = "countermand_counts"
 """The execution option of an update that only adds to these columns."""

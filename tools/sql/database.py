@@ -1,16 +1,49 @@
 """``Database``: a SQL database that tools read and write, one transaction per call."""
 
+import asyncio
+import inspect
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
-from typing import TypeVar
+import random
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import KW_ONLY, dataclass, field, replace
+from datetime import timedelta
+from functools import cache
+from itertools import count
+from threading import Lock
+from typing import TYPE_CHECKING, Literal, TypeVar, get_type_hints
 
-from countermand.saga.model.errors import ToolRefused
+from pydantic import BaseModel
+from sqlalchemy.engine import make_url
+from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, ProgrammingError
+from typing_extensions import Unpack
+
+from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import ArgsT, ResultT
+from countermand.saga.model.types import Probed, StepContext, Undone
+from countermand.saga.model.wording import as_one_line
+from countermand.tools.decorator import compensable, read_only
+from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
+from countermand.tools.sql.bookkeeping import BOOKKEEPING
+from countermand.tools.sql.dialects.base import Dialect, Harmless
+from countermand.tools.sql.dialects.mysql import MySQL
+from countermand.tools.sql.dialects.postgresql import PostgreSQL
+from countermand.tools.sql.dialects.sqlite import SQLite
+from countermand.tools.sql.failures import Conflict, is_conflict, is_read_only, is_rejection, reason_of
+from countermand.tools.sql.journal import find_by_key, undo_once, write_once
+from countermand.tools.sql.marks import SWEEP_EVERY, sweep, when_free
 from countermand.tools.sql.rows import Rows
-from countermand.tools.sql.tables import Tables
-from countermand.tools.sql.transactions import Transactions
+from countermand.tools.sql.tables import Definition, Tables
 
 T = TypeVar("T")
+
+_DIALECTS: dict[str, type[Dialect]] = {"sqlite": SQLite, "postgresql": PostgreSQL, "mysql": MySQL, "mariadb": MySQL}
+_MAX_CONFLICTS = 20
+_UNDO_WAIT = timedelta(seconds=5)
+"""How long one attempt at an undo waits for other sagas. Only a revocation has to."""
+
+if TYPE_CHECKING:
+    from countermand.tools.langchain.saga_tool import SagaTool
 
 
 @dataclass(frozen=True)
@@ -57,3 +90,181 @@ class Database:
                 return read(rows)
 
         return await Transactions(lambda: self.url).transact(work, writes=False)
+
+
+# Runs the transactions of SQL tools, in threads, and turns the errors of databases into those of tools.
+
+
+@dataclass(frozen=True)
+class Transactions:
+    """One tool's access to its database. ``url`` is read for each transaction."""
+
+    url: Callable[[], str]
+    harmless: Harmless = field(default_factory=Harmless)
+
+    async def write(self, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
+        """Run a call's transaction once no other saga holds its rows. Raises as ``transact``, or ``ToolBusy``."""
+        if next(_pool(self.url()).calls) % SWEEP_EVERY == 0:
+            await sweep(self.transact)
+        return await when_free(self.transact, work, call, lock_timeout)
+
+    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Undone:
+        """Restore the rows that the call changed."""
+        try:
+            return await when_free(self.transact, lambda tables: undo_once(tables, call), call, _UNDO_WAIT)
+        except ToolBusy as busy:
+            raise ToolUnavailable(str(busy)) from busy
+        except ToolRefused as conflict:
+            raise ToolRefused(f"{conflict}; nothing was restored") from conflict
+
+    async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
+        """Run ``work`` in one transaction, in a thread; repeat it if it conflicts with a concurrent one.
+
+        Raises:
+            ToolRefused: ``work`` refuses, or the database rejects a statement. Nothing was changed.
+            ToolUnavailable: The database can't be reached or is busy.
+        """
+        pool, reason = _pool(self.url()), ""
+        for attempt in range(1, _MAX_CONFLICTS + 1):
+            try:
+                return await asyncio.to_thread(pool.run, work, self.harmless, writes=writes)
+            except DBAPIError as error:
+                reason = reason_of(error)
+                if not writes and is_read_only(error):
+                    raise ToolRefused('a tool with effect="read" can\'t write') from error
+                if is_rejection(error):
+                    raise ToolRefused(f"the database rejects it: {reason}") from error
+                if not is_conflict(error):
+                    raise ToolUnavailable(f"the database is unavailable: {reason}") from error
+            except Conflict as conflict:
+                reason = str(conflict)
+            await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
+        raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts in a row ({reason})")
+
+
+class _Pool:
+    """A process's connections to a database."""
+
+    def __init__(self, url: str) -> None:
+        try:
+            parsed = make_url(url)
+            if parsed.get_backend_name() not in _DIALECTS:
+                raise ToolRefused(f"the database's URL can't be used: it must be one of {', '.join(_DIALECTS)}")
+            self._dialect = _DIALECTS[parsed.get_backend_name()]
+            self._engine = self._dialect.engine(parsed)
+        except (ArgumentError, ImportError) as error:
+            raise ToolRefused(f"the database's URL can't be used: {as_one_line(error)}") from error
+        self.calls = count()
+        self._definitions: dict[str, Definition] = {}
+        self._has_bookkeeping = False
+        # SQLite's writers would poll for each other, and some would starve.
+        self._writing = Lock() if self._dialect is SQLite else nullcontext()
+
+    def run(self, work: Callable[[Tables], T], harmless: Harmless, *, writes: bool) -> T:
+        if not self._has_bookkeeping:
+            try:
+                self._create_bookkeeping()
+            except (IntegrityError, ProgrammingError):
+                # Another worker may have created the tables at the same time.
+                self._create_bookkeeping()
+        with self._transaction(writes=writes) as dialect:
+            return work(Tables(dialect, self._definitions, harmless))
+
+    def _create_bookkeeping(self) -> None:
+        with self._transaction(writes=True) as dialect:
+            BOOKKEEPING.create_all(dialect.connection)
+        self._has_bookkeeping = True
+
+    @contextmanager
+    def _transaction(self, *, writes: bool) -> Generator[Dialect]:
+        with self._writing if writes else nullcontext(), self._engine.connect() as connection, connection.begin():
+            dialect = self._dialect(connection)
+            dialect.begin(writes=writes)
+            yield dialect
+
+
+_pool = cache(_Pool)
+
+
+# ``@sql_tool`` declares a tool from a function over rows.
+
+
+def sql_tool(
+    database: Database,
+    *,
+    effect: Literal["read", "compensable"] = "compensable",
+    cost: Cost | Literal["free"] | None = None,
+    harmless: Sequence[str] = (),
+    **options: Unpack[ToolOptions],
+) -> Callable[[Callable[[Rows, ArgsT], ResultT]], "SagaTool[ArgsT, ResultT]"]:
+    """Declare a function ``(rows: Rows, args: Args) -> Result`` as a tool named after it.
+
+    Each call is one transaction, which ends without any change if the function raises, or if its writes could not be
+    undone exactly. If another open saga has changed the same rows, the call waits, and the function reruns. The undo
+    restores the columns that the function wrote, unless another program changed one of them since: then nothing is
+    overwritten, and the saga reports the step as a residual.
+
+    Args:
+        database: Where the rows are.
+        effect: ``read`` if the function writes nothing.
+        cost: What a write costs, or ``"free"``.
+        harmless: What may remain after an undo, in addition to the database's ``harmless``.
+        options: See ``ToolOptions``.
+
+    Returns:
+        A decorator that turns the function into a tool, for a graph or a ``Toolset``.
+
+    Raises:
+        ToolDeclarationError: The function has other parameters, or lacks annotations.
+
+    Example::
+
+        @sql_tool(Database("SHOP_DATABASE"), cost="free")
+        def rename_item(rows: Rows, args: Rename) -> Item:
+            return Item.model_validate(rows.update("items", args.item_id, name=args.name))
+    """
+    if isinstance(harmless, str) or isinstance(database.harmless, str):
+        # Among its characters could be "*".
+        raise ToolDeclarationError('harmless takes a list, such as harmless=["audit_log"]')
+    transactions = Transactions(lambda: database.url, Harmless((*database.harmless, *harmless)))
+    execution = options.get("execution", Execution())
+    if effect != "read":
+        options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
+
+    def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> "SagaTool[ArgsT, ResultT]":
+        args_model, result_model = _signature(function)
+
+        async def forward(call: StepContext, args: ArgsT) -> ResultT:
+            if effect == "read":
+                return await database.run(lambda rows: function(rows, args))
+            return await transactions.write(
+                lambda tables: write_once(tables, call, args, function, result_model), call, execution.lock_timeout
+            )
+
+        async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
+            return await transactions.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
+
+        forward.__name__, forward.__doc__ = function.__name__, function.__doc__
+        forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
+        if effect == "read":
+            return read_only(**options)(forward)
+        return compensable(
+            undo=transactions.restore_rows,
+            probe=find,
+            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            cost=cost,
+            **options,
+        )(forward)
+
+    return decorate
+
+
+def _signature(function: Callable[[Rows, ArgsT], ResultT]) -> tuple[type[ArgsT], type[ResultT]]:
+    """The argument and result models in a function's annotations; the decorators check them."""
+    name, hints = function.__name__, get_type_hints(function)
+    parameters = list(inspect.signature(function).parameters)
+    if inspect.iscoroutinefunction(function) or len(parameters) != 2 or hints.get(parameters[0]) is not Rows:  # noqa: PLR2004 - rows and args
+        raise ToolDeclarationError(
+            f"tool {name!r} must be a function (rows: Rows, args: <a pydantic model>), without async"
+        )
+    return hints.get(parameters[1]), hints.get("return")  # pyright: ignore[reportReturnType] - checked there

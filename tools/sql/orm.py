@@ -9,7 +9,7 @@ from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state
 
 from countermand.tools.sql.failures import Conflict
-from countermand.tools.sql.images import row_name
+from countermand.tools.sql.tables import row_name
 
 _Comparable = int | float | Decimal | str | date | Enum | None
 """Other values may have been changed in place, or compare by identity."""

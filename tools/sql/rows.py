@@ -8,8 +8,7 @@ from sqlalchemy import ColumnElement, Select, Table, and_, select
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.capture import COUNTS
-from countermand.tools.sql.images import bound, encoded, number, plus, row_name
-from countermand.tools.sql.tables import Tables
+from countermand.tools.sql.tables import Tables, bound, encoded, number, plus, row_name
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
@@ -207,7 +206,7 @@ class Rows:
                     self._session.commit()
 
     def _sync_session(self) -> None:
-        """Before a write that bypasses the session, so that neither overwrites the other."""
+        """Flush and expire the ORM session before a write that bypasses it, so neither overwrites the other."""
         if self._session is not None:
             self._session.flush()
             self._session.expire_all()

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Countermand: a planned saga whose tool makes a step's call, undoes it, and asks the provider whether it landed.
 
@@ -20,10 +21,8 @@ from temporalio.client import Client, WorkflowFailureError, WorkflowHandle
 from countermand import (
     Countermand,
     Plan,
-    PlannedSaga,
     PlannedStep,
     Principal,
-    SagaOptions,
     SagaReport,
     Settings,
     StepContext,
@@ -33,11 +32,12 @@ from countermand import (
 from countermand.operations import settled
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga import PlannedSaga, SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
-from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.saga.requests import Request

@@ -26,7 +26,7 @@ from temporalio.worker import Worker
 
 with workflow.unsafe.imports_passed_through():
     import providers
-    from langgraph.graph import END, START, StateGraph  # pyright: ignore[reportMissingTypeStubs] - typed, without py.typed
+    from langgraph.graph import END, START, StateGraph
 
 QUEUE = "langgraph"
 

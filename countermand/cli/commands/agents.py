@@ -5,15 +5,15 @@ from pydantic import JsonValue
 from rich.table import Table
 
 from countermand.agents.team.definition import Agent, Team
-from countermand.agents.team.loading import load_tools
-from countermand.cli.options.models import TeamChoice, resolve_team
+from countermand.agents.team.packs import load_tools
+from countermand.cli.options.graphs import TeamChoice, resolve_team
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
-from countermand.saga.model.guarantee import guarantee_of
-from countermand.saga.model.money import Limit
+from countermand.saga.model.policy import Limit
+from countermand.saga.model.tool import guarantee_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.usage import Budget
 from countermand.saga.model.wording import counted
-from countermand.saga.policy.model_budgets import Budget
 from countermand.saga.policy.ownership import unchecked_ids
 from countermand.settings import Settings
 

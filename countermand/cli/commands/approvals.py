@@ -8,7 +8,7 @@ from rich.table import Table
 
 from countermand.cli.options.sagas import By, checked_id, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, Json, print_json, stdout
-from countermand.runtime.approver import load_approver
+from countermand.runtime.client import load_approver
 from countermand.saga.policy.approvals import ApprovalStatus, decide_approval, pending_approvals
 from countermand.settings import Settings
 

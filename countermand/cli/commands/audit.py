@@ -14,21 +14,18 @@ from countermand.cli.options.sagas import SagaId, temporal_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, Json, print_json, stdout
 from countermand.runtime.audit_log import log_location, salts_location
+from countermand.saga.audit.checks import Verification, read_leaf
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
-from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.export import export as export_log
+from countermand.saga.audit.export import export_ocsf
 from countermand.saga.audit.export import prove as prove_saga
-from countermand.saga.audit.findings import Verification
-from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, read_keyring
 from countermand.saga.audit.keys import trust as trust_key
-from countermand.saga.audit.leaf_checks import read_leaf
-from countermand.saga.audit.log import HEADS_FILE
-from countermand.saga.audit.ocsf import export_ocsf
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import HEADS_FILE, Salts, read_heads
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import final_states

@@ -11,14 +11,12 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import listen_on, serve_http
-from countermand.cli.options.users import UsersFile, open_door
+from countermand.cli.options.listening import UsersFile, listen_on, open_door, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.runtime.http_server import url_of
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import Role, User

@@ -10,8 +10,8 @@ from typing import Annotated, cast
 from cyclopts import Parameter
 
 from countermand.agents.serving.state import context_for
-from countermand.agents.team.loading import load_tools
-from countermand.application.front_door import Countermand
+from countermand.agents.team.packs import load_tools
+from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application
 from countermand.cli.options.sagas import checked_id, imported, local_user
 from countermand.cli.terminal.console import (

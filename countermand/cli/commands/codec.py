@@ -7,12 +7,11 @@ from typing import Annotated
 import uvicorn
 from cyclopts import Parameter
 
-from countermand.cli.options.listening import listen_on, serve_http
+from countermand.cli.options.listening import listen_on, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.payloads.encryption import KEY_VARIABLE, EncryptingCodec, load_cipher
 from countermand.runtime.embedded import use_servers
-from countermand.runtime.embedded.state_folder import access_secret, make_folder
-from countermand.runtime.http_server import url_of
+from countermand.runtime.embedded.endpoints import access_secret, make_folder
 from countermand.servers.codec import codec_app
 from countermand.settings import Settings
 

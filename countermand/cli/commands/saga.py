@@ -18,29 +18,28 @@ from countermand.cli.terminal.console import (
     CommandError,
     Json,
     exit_code_of,
+    one_line,
     print_json,
     stderr,
     stdout,
+    with_hint,
 )
-from countermand.cli.terminal.escaping import one_line
-from countermand.cli.terminal.hints import with_hint
-from countermand.runtime.approver import load_approver
+from countermand.runtime.client import load_approver
 from countermand.saga.execution.residuals import Choice, Decision
-from countermand.saga.history.ledgers import all_steps
+from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, SagaState
-from countermand.saga.model.serving import tools_of
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JSON_OBJECT, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.records.lines import amount_of
 from countermand.saga.recovery.completions import complete as complete_step
-from countermand.saga.recovery.described_tools import tools_for
-from countermand.saga.recovery.janitor_schedule import janitor_health
+from countermand.saga.recovery.janitor import janitor_health
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.saga.recovery.sagas import list_sagas, read_saga
+from countermand.saga.recovery.undo_saga import tools_for
 from countermand.settings import Settings
 
 saga = App(name="saga")

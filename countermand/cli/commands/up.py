@@ -12,11 +12,10 @@ from urllib.parse import urlsplit
 from cyclopts import Parameter
 
 from countermand.cli.terminal.console import CommandError, Json, print_json, stdout
-from countermand.cli.terminal.logs import log_to_stderr
+from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
-from countermand.runtime.embedded.endpoints import SupervisorReply
+from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
 from countermand.runtime.embedded.servers import Ports, has_world
-from countermand.runtime.embedded.state_folder import supervisor_pid
 from countermand.runtime.embedded.supervisor import STAY, Supervisor
 from countermand.servers.web import PORT
 from countermand.settings import Settings, without_password

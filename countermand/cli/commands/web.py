@@ -17,18 +17,14 @@ from countermand.agents.team.packs import pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.options.graphs import GraphChoice, choose_responder
-from countermand.cli.options.listening import listen_on, serve_http
+from countermand.cli.options.listening import UsersFile, listen_on, open_door, serve_http, url_of
 from countermand.cli.options.sagas import local_user
-from countermand.cli.options.users import UsersFile, open_door
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
-from countermand.cli.terminal.logs import log_to_stderr
+from countermand.cli.terminal.streams import log_to_stderr
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.approver import load_approver, options_of
-from countermand.runtime.client import connect
+from countermand.runtime.client import connect, load_approver, options_of
 from countermand.runtime.embedded import use_servers
-from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.runtime.embedded.state_folder import access_secret, make_folder
-from countermand.runtime.http_server import url_of
+from countermand.runtime.embedded.endpoints import Endpoints, access_secret, make_folder
 from countermand.servers.access.users import Role, User
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app

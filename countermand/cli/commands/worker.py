@@ -8,16 +8,15 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from countermand.agents.serving.state import ChatGraph
-from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import load_tools
+from countermand.application.client import Countermand
 from countermand.application.engine import Role
-from countermand.application.front_door import Countermand
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
-from countermand.cli.terminal.logs import log_to_stderr
+from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
-from countermand.runtime.provider_queues import providers_of
-from countermand.runtime.queues import Queues
-from countermand.settings import Settings, rates_in
+from countermand.runtime.worker import providers_of
+from countermand.settings import Queues, Settings, rates_in
 from countermand.telemetry.runtimes import create_runtime
 
 _CONNECT_TIMEOUT = 30.0

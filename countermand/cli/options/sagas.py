@@ -10,8 +10,7 @@ from cyclopts import Parameter
 from temporalio.client import Client
 
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.loading import import_named, load_tools
-from countermand.agents.team.packs import Pack
+from countermand.agents.team.packs import Pack, import_named, load_tools
 from countermand.cli.options.graphs import choose_application
 from countermand.cli.terminal.console import (
     USAGE,

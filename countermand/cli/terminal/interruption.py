@@ -45,7 +45,7 @@ _interruption = _Interruption()
 
 
 def install_handlers() -> None:
-    """From now on, signals cancel the coroutine that ``run`` runs."""
+    """Install the signal handlers that cancel the running command."""
     on_signals(_interruption.receive)
 
 

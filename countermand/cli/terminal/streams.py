@@ -1,17 +1,32 @@
 """The standard streams: always open, able to encode any text, and without output that is meant for developers."""
 
+import json
 import logging
 import os
+import re
 import sys
 import threading
 import warnings
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from errno import EIO
 from io import BufferedWriter, FileIO, TextIOWrapper
+from pathlib import Path
 
 from typing_extensions import Buffer, override
 
+from countermand.cli.terminal.console import USAGE, CommandError, visible
+from countermand.saga.model.masking import masked_for_log
+
 DEBUG = "COUNTERMAND_DEBUG"
 """The variable that shows tracebacks, and the logs and warnings of libraries."""
+
+_UNDECODED = re.compile(r"[\udc80-\udcff]")
+"""How Python represents bytes that it could not decode (PEP 383)."""
+
+_STANDARD_ATTRIBUTES = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+"""Any other attribute of a record is an ``extra``, such as the workflow and the activity that Temporal adds."""
 
 
 class OutputBroken(OSError):
@@ -82,3 +97,80 @@ def _open_if_closed(number: int) -> None:
         os.fstat(number)
     except OSError:
         os.open(os.devnull, os.O_RDWR)  # uses the lowest free number
+
+
+# Rejection of input that is not UTF-8: arguments, environment variables, ``.env`` and standard input.
+
+
+def check_arguments(arguments: Sequence[str]) -> None:
+    """Reject an argument that is not UTF-8.
+
+    Raises:
+        CommandError: The message names the option, or the argument's number.
+    """
+    option = ""
+    for number, argument in enumerate(arguments, start=1):
+        named, sign, value = argument.partition("=") if argument.startswith("--") else ("", "", argument)
+        check_text(named, f"argument {number}")
+        check_text(value, named or option or f"argument {number}")
+        option = (named or argument if argument.startswith("-") else "") if not sign else ""
+
+
+def check_environment(environment: Mapping[str, str]) -> None:
+    """Reject a ``COUNTERMAND_*`` variable or a ``.env`` file that is not UTF-8.
+
+    Raises:
+        CommandError: The message names the variable or the file.
+    """
+    with suppress(OSError):
+        check_text(Path(".env").read_text("utf-8", "surrogateescape"), ".env")
+    for name, value in environment.items():
+        if name.startswith("COUNTERMAND_"):
+            check_text(value, name)
+
+
+def check_text(text: str, source: str) -> None:
+    """Reject text that contains bytes that are not UTF-8.
+
+    Raises:
+        CommandError: The message names ``source`` and the byte.
+    """
+    match = _UNDECODED.search(text)
+    if match is not None:
+        byte = ord(match[0]) - 0xDC00
+        raise CommandError(
+            f"{source}: not UTF-8 (byte 0x{byte:02x} after {match.start()} characters): convert it to UTF-8", USAGE
+        )
+
+
+# The logs of our server commands on standard error, including those of libraries.
+
+
+def log_to_stderr() -> None:
+    """Write readable lines to a terminal and JSON elsewhere, without secrets and email addresses."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_Readable() if sys.stderr.isatty() else _JsonLines())
+    logging.basicConfig(handlers=[handler], level=logging.WARNING)
+
+
+class _Readable(logging.Formatter):
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+    @override
+    def format(self, record: logging.LogRecord) -> str:
+        return visible(masked_for_log(super().format(record)))
+
+
+class _JsonLines(logging.Formatter):
+    @override
+    def format(self, record: logging.LogRecord) -> str:
+        line = {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES} | {
+            "timestamp": datetime.fromtimestamp(record.created, UTC).isoformat(),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "event": record.getMessage(),
+        }
+        if record.exc_info:
+            line["exception"] = self.formatException(record.exc_info)
+        return masked_for_log(json.dumps(line, default=repr))

@@ -7,8 +7,7 @@ from difflib import get_close_matches
 from enum import StrEnum
 
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.runtime.doctor.facts import Facts, TemporalFacts
-from countermand.runtime.doctor.variables import VARIABLES
+from countermand.runtime.doctor.facts import VARIABLES, Facts, TemporalFacts
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import counted

@@ -9,9 +9,14 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
-from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.state_folder import make_folder, socket_path, supervisor_pid
+from countermand.runtime.embedded.endpoints import (
+    EmbeddedError,
+    Endpoints,
+    SupervisorReply,
+    make_folder,
+    socket_path,
+    supervisor_pid,
+)
 from countermand.settings import Settings
 
 _DEADLINE = 240.0

@@ -1,8 +1,26 @@
-"""The addresses of the servers, and the message by which a supervisor reports them."""
+"""How a process finds the embedded servers: their addresses, and the supervisor's socket and lock in a state folder."""
+
+import fcntl
+import hashlib
+import os
+import secrets
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
 
 from pydantic import Field
 
+from countermand._private_files import make_private_folder
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
+
+_LONGEST_SOCKET = 100
+"""A Unix socket's path is limited to 104 bytes on macOS and 108 on Linux, including the final zero byte."""
+
+
+_OTHERS = 0o077
+"""The permissions of the group and of all other users."""
 
 
 class Endpoints(Frozen):
@@ -34,3 +52,108 @@ class SupervisorReply(Frozen):
     logs: str
     endpoints: Endpoints | None = None
     error: str = ""
+
+
+class EmbeddedError(CountermandError):
+    """An embedded server could not be started or reached."""
+
+
+# The supervisor's files in a state folder: its socket, and the lock that shows whether it runs.
+
+
+def make_folder(folder: Path) -> None:
+    """Create the state folder and its log folder. Other users lose access to them, even if the folder existed.
+
+    Raises:
+        EmbeddedError: It can't be created, is not writable, or belongs to another user.
+    """
+    try:
+        make_private_folder(folder)
+        owner, mode = folder.stat().st_uid, folder.stat().st_mode
+        if owner != os.getuid():
+            raise EmbeddedError(
+                f"the state folder {folder} belongs to another user: set COUNTERMAND_STATE_FOLDER to your own folder"
+            )
+        if mode & _OTHERS:
+            folder.chmod(mode & 0o700)
+        (folder / "logs").mkdir(exist_ok=True, mode=0o700)
+    except OSError as error:
+        raise EmbeddedError(
+            f"can't create the state folder {folder} ({error.strerror}): set COUNTERMAND_STATE_FOLDER to another folder"
+        ) from error
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise EmbeddedError(
+            f"the state folder {folder} is not writable: set COUNTERMAND_STATE_FOLDER to another folder"
+        )
+
+
+def write_private(path: Path, content: str) -> Path:
+    """Write a file that only its owner can read; returns its path."""
+    path.unlink(missing_ok=True)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:  # noqa: PTH123 - pathlib can't open a descriptor
+        file.write(content)
+    return path
+
+
+def access_secret(folder: Path) -> str:
+    """The secret that only this user can read: the password of the embedded servers, and the key of approvals.
+
+    Loopback addresses are open to every user of a machine.
+    """
+    path = folder / "access.key"
+    if not path.exists():
+        write_private(path, secrets.token_urlsafe(32))
+    return path.read_text("utf-8")
+
+
+def socket_path(folder: Path) -> Path:
+    """The supervisor's socket. It is in the system's temporary folder if the state folder's path is too long."""
+    path = folder / "supervisor.sock"
+    if len(os.fsencode(path)) <= _LONGEST_SOCKET:
+        return path
+    short = hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]
+    return Path(tempfile.gettempdir()) / f"countermand-{os.getuid()}" / f"{short}.sock"
+
+
+def make_socket_folder(path: Path) -> None:
+    """Create the socket's folder, accessible only to this user.
+
+    Raises:
+        EmbeddedError: It exists and belongs to another user.
+    """
+    path.parent.mkdir(exist_ok=True, mode=0o700)
+    if path.parent.stat().st_uid != os.getuid():
+        raise EmbeddedError(f"{path.parent} belongs to another user: set COUNTERMAND_STATE_FOLDER to a shorter path")
+    path.parent.chmod(0o700)
+
+
+@contextmanager
+def lock_folder(folder: Path) -> Generator[int | None]:
+    """Lock the folder; yields the lock's file descriptor, or None if another process holds it.
+
+    The lock is released when every process that inherited the descriptor has closed it or ended.
+    """
+    with (folder / "supervisor.lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            yield None
+            return
+        lock.truncate(0)
+        lock.write(str(os.getpid()))
+        lock.flush()
+        yield lock.fileno()
+
+
+def supervisor_pid(folder: Path) -> int | None:
+    """The process id of the folder's supervisor, or None if none runs; 0 while it is starting."""
+    try:
+        lock = (folder / "supervisor.lock").open()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return int(lock.read() or 0)
+        return None

@@ -15,8 +15,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
-from countermand._extras import install_command
-from countermand.runtime.embedded.errors import EmbeddedError
+from countermand._imports import install_command
+from countermand.runtime.embedded.endpoints import EmbeddedError
 from countermand.saga.model.types import Frozen
 
 OLDEST_TEMPORAL = (1, 28)

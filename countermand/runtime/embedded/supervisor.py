@@ -10,10 +10,10 @@ from collections.abc import Callable
 from countermand.payloads.encryption import KEY_FILE as PAYLOAD_KEY_FILE
 from countermand.payloads.encryption import load_cipher, new_key
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
-from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.process import Server, watched_group
-from countermand.runtime.embedded.state_folder import (
+from countermand.runtime.embedded.endpoints import (
+    EmbeddedError,
+    Endpoints,
+    SupervisorReply,
     access_secret,
     lock_folder,
     make_folder,
@@ -21,6 +21,7 @@ from countermand.runtime.embedded.state_folder import (
     socket_path,
     write_private,
 )
+from countermand.runtime.embedded.servers import Server, watched_group
 from countermand.saga.audit.keys import KEY_FILE, create_development_key
 from countermand.settings import Settings
 

@@ -4,9 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import NotSignedIn, Permission, User
+from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,9 @@ from starlette.responses import JSONResponse, Response
 from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.audit.errors import AuditError
-from countermand.saga.model.errors import CountermandError, IdempotencyError, TemporalUnreachable, unwrapped
+from countermand.saga.model.errors import AuditError, CountermandError, IdempotencyError, TemporalUnreachable, unwrapped
 from countermand.saga.model.wording import as_one_line
-from countermand.servers.access.quotas import TooManyRequests
-from countermand.servers.access.users import Denied, NotSignedIn
+from countermand.servers.access.users import Denied, NotSignedIn, TooManyRequests
 
 EXPECTED = (CountermandError, TemporalError, ValidationError, DBAPIError)
 """Invalid requests, and errors while Temporal, the database or a worker is unavailable; all others are bugs."""

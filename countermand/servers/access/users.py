@@ -1,16 +1,34 @@
 """Users, their roles, and the one check that every server makes. What the table does not grant is denied."""
 
 import hashlib
+import math
 import re
-from collections.abc import Mapping
+import time
+from collections import Counter
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from enum import Enum, StrEnum, auto
 
+from cachetools import TTLCache
 from pydantic import Field
+from temporalio.client import Client
 
+from countermand.saga.history.closed import read_closed
+from countermand.saga.history.requests import owner_in
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import SWARM, saga_id_of
 from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
 
 _DERIVED = "sha256-"
+
+SESSION_TYPE, SWARM_TYPE = "ChatSession", "Swarm"
+
+MESSAGE_COST = 20
+"""A message calls a model, and counts as this many requests."""
+
+_STREAM_COST = 30
+"""An open stream of events reads its topics about as often as this many requests a minute."""
 
 
 class Denied(CountermandError):
@@ -26,7 +44,7 @@ class NotSignedIn(Denied):
 
 
 class NotFound(Denied):
-    """It does not exist, or it is someone else's: the caller can't tell which."""
+    """A resource does not exist, or belongs to someone else. The caller can't tell which."""
 
     status = 404
 
@@ -143,3 +161,74 @@ def account_of(claim: str) -> str:
 def account_named(name: str) -> str:
     """The id of the user whom an operator names, by that id or as the provider does."""
     return name if re.fullmatch(ID_PATTERN, name) else account_of(name)
+
+
+# Who owns a saga, a conversation or a batch. None: it does not exist, or the id is that of something else.
+
+
+async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
+    """Return the principal on whose behalf a saga runs, or None if there is no such saga."""
+    if saga_id_of(saga_id) != saga_id:
+        return None
+    saga = await describe_workflow(client, saga_id)
+    if saga is None:
+        return closed.principal if (closed := await read_closed(client, saga_id)) else None
+    return None if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE} else owner_in(saga.typed_search_attributes)
+
+
+async def owner_of_session(client: Client, session: str) -> Principal | None:
+    """Who sent a conversation's first message."""
+    return await _owner(client, session, SESSION_TYPE)
+
+
+async def owner_of_batch(client: Client, batch: str) -> Principal | None:
+    """Return the principal who started a batch, or None if there is no such batch."""
+    return await _owner(client, f"{SWARM}{batch}", SWARM_TYPE)
+
+
+async def _owner(client: Client, workflow_id: str, workflow_type: str) -> Principal | None:
+    run = await describe_workflow(client, workflow_id)
+    return owner_in(run.typed_search_attributes) if run and run.workflow_type == workflow_type else None
+
+
+# How much each user may ask of one server process.
+
+
+class TooManyRequests(Denied):
+    """The user's quota is used up; ``retry_after`` is in seconds."""
+
+    status = 429
+
+    def __init__(self, what: str, retry_after: int) -> None:
+        super().__init__(f"too many {what}: try again in {retry_after} s")
+        self.retry_after = retry_after
+
+
+class Quotas:
+    """A token bucket for each user, which holds the requests of one minute."""
+
+    def __init__(self, per_minute: int) -> None:
+        self._per_minute = per_minute
+        # After a minute, a bucket is as full as a new one.
+        self._buckets = TTLCache[Principal, tuple[float, float]](maxsize=100_000, ttl=60)
+        self._streams = Counter[Principal]()
+
+    def spend(self, user: User, requests: int = 1) -> None:
+        """Count requests. Raises ``TooManyRequests``."""
+        now, per_second = time.monotonic(), self._per_minute / 60
+        left, counted = self._buckets.get(user.principal, (self._per_minute, now))
+        left = min(self._per_minute, left + (now - counted) * per_second) - requests
+        if left < 0:
+            raise TooManyRequests("requests", math.ceil(-left / per_second))
+        self._buckets[user.principal] = left, now
+
+    @contextmanager
+    def stream(self, user: User) -> Generator[None]:
+        """Count a stream while it is open. Raises ``TooManyRequests``."""
+        if self._streams[user.principal] * _STREAM_COST >= self._per_minute:
+            raise TooManyRequests("open pages", 10)
+        self._streams[user.principal] += 1
+        try:
+            yield
+        finally:
+            self._streams -= Counter([user.principal])

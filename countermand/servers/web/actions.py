@@ -6,8 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field, JsonValue, StrictBool, StringConstraints
 from typing_extensions import override
 
-from countermand.agents.conversation.client import NotEditable
-from countermand.agents.conversation.edits import Editing
+from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
 from countermand.saga.execution.residuals import Choice, Decision
@@ -15,14 +14,13 @@ from countermand.saga.model.types import Frozen
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
-from countermand.servers.access.quotas import MESSAGE_COST
-from countermand.servers.access.users import GRANTS, Denied, Permission
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, Permission
 from countermand.servers.web import conversations, uploads
 from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId, key_of
 from countermand.servers.web.sagas import cancel_saga
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
-from countermand.tools.builtin.revoke_transaction import revoke_transaction
+from countermand.tools.builtin.toolset import revoke_transaction
 
 Reason = Annotated[str, StringConstraints(strip_whitespace=True, max_length=1000)]
 

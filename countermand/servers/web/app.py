@@ -1,23 +1,27 @@
 """The page's application: every address, with its rule."""
 
 import mimetypes
+from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 from pydantic import JsonValue
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import FileResponse, Response
+from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.staticfiles import StaticFiles
 
 from countermand.agents.team.packs import pack_of
-from countermand.runtime.callback_urls import CALLBACKS
-from countermand.saga.model.types import ANONYMOUS, Effect
+from countermand.runtime.callback_urls import CALLBACKS, key_in
+from countermand.saga.model.pending import Completion
+from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, Effect
 from countermand.saga.records.lines import Search
-from countermand.servers.access.users import GRANTS, Permission
-from countermand.servers.web import actions, agui, audit, callbacks, events, faults, orders, sign_in, uploads
+from countermand.saga.recovery.completions import InvalidCompletion, complete
+from countermand.servers.access.users import GRANTS, Denied, Permission
+from countermand.servers.web import actions, agui, events, faults, orders, sign_in, uploads
 from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
-from countermand.servers.web.same_origin import SameOrigin
+from countermand.servers.web.sign_in import SameOrigin
 from countermand.servers.web.site import Call, Site
 
 STATIC = Path(__file__).parent / "static"
@@ -37,6 +41,39 @@ PAGES = (
     "/swarms/{batch}",
 )
 """The page's own addresses. All return the same file without data; its script shows what they name."""
+
+
+# Where providers report on pending steps. They have no account: each request carries its own proof.
+
+
+async def callback(site: Site, request: Request) -> Response:
+    """Take a completion at a ``callback_url``. With ``?hint``, the body is in the provider's format, and is ignored."""
+    if (key := key_in(request.path_params["token"], site.callback_secret)) is None:
+        raise Denied("this callback URL was not made with this server's COUNTERMAND_CALLBACK_SECRET")
+    news = {"status": "changed"} if "hint" in request.query_params else JSON_OBJECT.validate_json(await request.body())
+    completion = Completion.model_validate({**news, "key": key, "by": "callback", "signature": ""})
+    receipt = await complete(site.client, completion, site.approver)
+    return JSONResponse({"receipt": receipt}, 202 if receipt == "queued" else 200)
+
+
+async def stripe_webhook(site: Site, request: Request) -> Response:
+    """Take an event of Stripe."""
+    if find_spec("stripe") is None:
+        raise Denied("this server lacks the extra 'stripe'")
+    from countermand.tools.providers.stripe.webhooks import InvalidWebhook, completions_in  # noqa: PLC0415 - optional
+
+    try:
+        completions = await completions_in(await request.body(), request.headers.get("stripe-signature", ""))
+    except InvalidWebhook as error:
+        raise Denied(str(error)) from error
+    for completion in completions:
+        # The account may serve other installations too, and Stripe would repeat the event for days.
+        with suppress(InvalidCompletion):
+            await complete(site.client, completion, site.approver)
+    return JSONResponse({"received": True})
+
+
+# The page itself.
 
 
 async def _page(_site: Site, _request: Request) -> Response:
@@ -67,7 +104,7 @@ ENDPOINTS = (
     guarded("GET /api/me", Permission.VIEW, Unread, _me),
     guarded("GET /api/live", Permission.VIEW, Unread, events.stream),
     guarded("GET /api/sagas", Permission.VIEW, Search, orders.search),
-    guarded("GET /api/audit/{saga:path}", Permission.INSPECT, OfSaga, audit.receipts),
+    guarded("GET /api/audit/{saga:path}", Permission.INSPECT, OfSaga, orders.receipts),
     guarded("POST /api/say", Permission.CHAT, actions.Message, actions.say),
     guarded("POST /api/edit/check", Permission.CHAT, actions.OfTurn, actions.preview_edit),
     guarded("POST /api/edit", Permission.CHAT, actions.Replacement, actions.edit),
@@ -81,8 +118,8 @@ ENDPOINTS = (
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/faults", Permission.OPERATE, faults.Switch, faults.switch),
     guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent),
-    public(f"POST {CALLBACKS}{{token}}", callbacks.callback),
-    public("POST /webhooks/stripe", callbacks.stripe_webhook),
+    public(f"POST {CALLBACKS}{{token}}", callback),
+    public("POST /webhooks/stripe", stripe_webhook),
     public("GET /api/login", sign_in.methods),
     public("POST /api/login", sign_in.with_token),
     public("POST /api/logout", sign_in.sign_out),

@@ -10,9 +10,7 @@ from dataclasses import replace
 
 from countermand.agents.conversation.client import Chat
 from countermand.cache.values import NAME
-from countermand.servers.access.owners import owner_of_session
-from countermand.servers.access.quotas import MESSAGE_COST
-from countermand.servers.access.users import Permission, User
+from countermand.servers.access.users import MESSAGE_COST, Permission, User, owner_of_session
 from countermand.servers.web.site import Call
 
 _LONGEST_NAME = 39

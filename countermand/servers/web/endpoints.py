@@ -14,8 +14,7 @@ from typing_extensions import override
 from countermand.saga.model.types import ID_PATTERN, Frozen
 from countermand.saga.requests import check_key
 from countermand.servers.access.failures import EXPECTED, response_to
-from countermand.servers.access.owners import owner_of_batch, owner_of_saga
-from countermand.servers.access.users import Denied, Permission
+from countermand.servers.access.users import Denied, Permission, owner_of_batch, owner_of_saga
 from countermand.servers.web.sign_in import user_of
 from countermand.servers.web.site import Call, Site
 

@@ -12,8 +12,7 @@ from temporalio.client import Client
 
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
-from countermand.servers.access.quotas import TooManyRequests
-from countermand.servers.access.users import NotFound, NotSignedIn, Permission
+from countermand.servers.access.users import NotFound, NotSignedIn, Permission, TooManyRequests
 from countermand.servers.web import conversations, faults, inbox, orders, swarms
 from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
 from countermand.servers.web.live import Source, Table, repeated

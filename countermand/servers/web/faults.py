@@ -2,7 +2,7 @@
 
 from pydantic import JsonValue, StrictBool
 
-from countermand.agents.team.simulator import Simulator
+from countermand.agents.team.packs import Simulator
 from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web.endpoints import Name

@@ -5,22 +5,19 @@ from datetime import timedelta
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.saga.history.requests import bounded_gather, if_found
-from countermand.saga.history.search_attributes import owner_query
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Principal
-from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of
-from countermand.saga.recovery.backlog import read_backlog
-from countermand.saga.recovery.janitor_schedule import janitor_health
+from countermand.saga.recovery.janitor import janitor_health
 from countermand.saga.recovery.sagas import read_residuals
-from countermand.servers.access.owners import owner_of_saga
+from countermand.saga.recovery.stuck import read_backlog
+from countermand.servers.access.users import owner_of_saga
 from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import Said
-from countermand.servers.web.subjects import subjects_of
-from countermand.servers.web.views import as_json
+from countermand.servers.web.views import as_json, subjects_of
 
 MAX_LISTED = 100
 

@@ -10,25 +10,21 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.withdrawn import Withdrawn
+from countermand.agents.context.messages import Withdrawn
+from countermand.agents.turn.messages import Relay, TurnResult
 from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.request import Relay
-from countermand.agents.turn.result import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.closed import read_closed, why_gone
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.requests import if_found, read_start_input
 from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Effect, Principal
 from countermand.saga.records.lines import contents_of
 from countermand.saga.recovery.sagas import SagaNotFound, read_report, read_saga
 from countermand.servers.web.live import Table, repeated
-from countermand.servers.web.markdown import as_elements
-from countermand.servers.web.subjects import subjects_of
-from countermand.servers.web.views import SagaView, StepView, is_final, step_views, total
+from countermand.servers.web.views import SagaView, StepView, as_elements, is_final, step_views, subjects_of, total
 
 _TURNS = {GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
@@ -149,7 +145,7 @@ async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEv
 
 
 async def _recorded_view(client: Client, saga_id: str) -> SagaView:
-    """A saga whose history is gone."""
+    """Build the view of a saga from its record, when Temporal has deleted its history."""
     closed, tools = await read_closed(client, saga_id), tools_of(client)
     if closed is None:
         raise SagaNotFound(await why_gone(client, saga_id) or f"saga {saga_id!r}: not found")

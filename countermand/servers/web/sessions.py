@@ -10,15 +10,15 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.step_feed import TEXT
+from countermand.agents.context.session_cache import TEXT
 from countermand.agents.conversation.workflow import SHOWN_TURNS
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
-from countermand.saga.audit.errors import AuditError
 from countermand.saga.history.closed import read_closed
-from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.model.errors import AuditError
+from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import changes, follow_saga, read_view
@@ -148,7 +148,7 @@ class SessionReader:
                 return state, seen_running
 
     async def _has_ended(self, turn: int) -> bool:
-        """For a turn without a workflow: whether it had one, or is about to start."""
+        """Whether a turn without a workflow has already ended. Otherwise it is about to start."""
         with suppress(AuditError):
             return turn < max(self._turns) or await read_closed(self.client, self._saga_id(turn)) is not None
         return False

@@ -1,6 +1,7 @@
 """Signing browsers in. A cookie has their static token, or a session that this server signed after OpenID Connect."""
 
 import hmac
+import re
 import time
 from contextlib import suppress
 from typing import Literal, TypeVar
@@ -9,9 +10,12 @@ from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import OctKey
 from pydantic import BaseModel
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from countermand.servers.access.failures import response_to
 from countermand.servers.access.oidc import IdentityProvider, SignIn
 from countermand.servers.access.users import Denied, NotFound, NotSignedIn, User
 from countermand.servers.web.site import Site
@@ -25,6 +29,17 @@ SESSION_SECONDS = 8 * 3600
 _SIGN_IN_SECONDS = 600
 _SESSION, _SIGN_IN = "countermand", "countermand_sign_in"
 
+HEADERS = {
+    "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'",
+    "cross-origin-opener-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+    "referrer-policy": "no-referrer",
+    "x-content-type-options": "nosniff",
+}
+"""Sent with every response. No text can become a script: not from a model, a provider or a user."""
+
 
 async def user_of(site: Site, request: Request) -> User:
     """The user of a request, by its bearer token or else its cookie. Raises ``Denied``."""
@@ -36,7 +51,7 @@ async def user_of(site: Site, request: Request) -> User:
 
 
 async def methods(site: Site, _request: Request) -> Response:
-    """How one can sign in here."""
+    """List the ways to sign in that this server offers."""
     return JSONResponse({"provider": site.door.provider is not None, "token": bool(site.door.users)})
 
 
@@ -91,7 +106,7 @@ def _bearer(request: Request) -> str:
 
 
 def _cookie_name(site: Site, request: Request, name: str) -> str:
-    """With the prefix, browsers don't let another subdomain set the cookie; it requires TLS."""
+    """Return a cookie's name. With TLS it gets the prefix that keeps other subdomains from setting it."""
     return f"__Host-{name}" if site.url_for(request).startswith("https:") else name
 
 
@@ -119,3 +134,46 @@ def _verified(site: Site, cookie: str, model: type[ModelT]) -> ModelT | None:
         if claims["exp"] > time.time():
             return model.model_validate(claims["value"])
     return None
+
+
+# The checks that keep other websites out.
+
+
+class SameOrigin:
+    """Rejects requests from other websites, and sends the security headers.
+
+    Args:
+        app: The application.
+        hosts: The names and addresses under which the page is served. Any other ``Host`` is rejected, which prevents
+            DNS rebinding.
+    """
+
+    def __init__(self, app: ASGIApp, hosts: frozenset[str]) -> None:
+        self._app = app
+        self._hosts = hosts
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(HEADERS)
+                MutableHeaders(scope=message).setdefault("cache-control", "private, no-cache")
+            await send(message)
+
+        problem = self._problem(Headers(scope=scope))
+        app = response_to(Denied(problem)) if problem else self._app
+        await app(scope, receive, send_with_headers)
+
+    def _problem(self, headers: Headers) -> str:
+        host = headers.get("host", "")
+        if re.sub(r":\d+$", "", host).strip("[]").lower() not in self._hosts:
+            return f"unknown host {host!r}: start the server with --allow-host for this name"
+        # Browsers send it with every request that may have an effect; other clients send none.
+        origin = headers.get("origin")
+        if origin is not None and origin.partition("://")[2] != host:
+            return "requests from other websites are not allowed"
+        return ""

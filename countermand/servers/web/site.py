@@ -7,7 +7,7 @@ from starlette.requests import Request
 from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.simulator import Simulator
+from countermand.agents.team.packs import Simulator
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
 from countermand.servers.access.door import Door

@@ -9,16 +9,13 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.service import RPCError
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import load_lines
-from countermand.agents.swarm.line import saga_id
-from countermand.agents.swarm.report import read_report
+from countermand.agents.swarm.lines import load_lines, saga_id
+from countermand.agents.swarm.report import SwarmUnresponsive, read_report, read_swarm
 from countermand.agents.swarm.state import SwarmStatus, status_of
-from countermand.agents.swarm.status import SwarmUnresponsive, read_swarm
-from countermand.saga.history.requests import bounded_gather
-from countermand.saga.history.search_attributes import owner_query
-from countermand.saga.model.money import in_major_units
+from countermand.saga.history.requests import bounded_gather, owner_query
+from countermand.saga.model.ids import SWARM
+from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject, Principal
-from countermand.saga.model.workflow_ids import SWARM
 from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json
 

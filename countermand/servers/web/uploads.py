@@ -14,14 +14,12 @@ from pydantic import Field, JsonValue
 
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
-from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.lines import split_into_pages
+from countermand.agents.swarm.report import read_start_state
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import pack_of
 from countermand.saga.model.types import Frozen
-from countermand.servers.access.owners import owner_of_batch
-from countermand.servers.access.quotas import MESSAGE_COST
-from countermand.servers.access.users import Permission
+from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json

@@ -1,14 +1,20 @@
 """What pages show of a saga: its steps, each with its undo, its money and the reason it was allowed."""
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
 from datetime import datetime
 from functools import reduce
 
+from markdown_it import MarkdownIt
+from markdown_it.tree import SyntaxTreeNode
 from pydantic import BaseModel, Field, JsonValue
+from temporalio.client import Client
 
-from countermand.agents.context.withdrawn import Withdrawn
-from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.idempotency_keys import without_execution
+from countermand.agents.context.messages import Withdrawn
+from countermand.saga.history.requests import if_found
+from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.ids import without_execution
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import (
     UNFINISHED,
@@ -26,8 +32,15 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.model.usage import Usage
+from countermand.saga.model.values import kind_of
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import amount_of
+from countermand.servers.access.users import owner_of_session
+
+_EARLIER_TURNS = 10
+
+_PARSER = MarkdownIt("commonmark", {"html": False}).enable(["table", "strikethrough"])
+_MAX_CHARACTERS, _MAX_DEPTH = 50_000, 20
 
 
 class UndoView(Frozen):
@@ -191,3 +204,87 @@ def as_json(view: BaseModel) -> JsonObject:
 def without_secrets(value: JsonObject) -> JsonObject:
     """Mask secrets in a step's arguments or result: a provider may have returned one."""
     return {name: masked_json(item, name) for name, item in value.items()}
+
+
+# What a call is about. Its arguments are often only ids, such as a quote's; earlier results say what those are.
+
+
+async def subjects_of(client: Client, saga_id: str, args: JsonObject) -> tuple[Subject, ...]:
+    """The results that introduced a call's ids, and the ids of their own calls in turn; oldest first.
+
+    They come from tools, never from a model, which could describe one purchase and make another.
+    """
+    wanted, subjects = _ids(args), list[Subject]()
+    async with aclosing(_steps_backwards(client, saga_id)) as steps:
+        while wanted and (step := await anext(steps, None)):
+            if step.result and (introduced := wanted & (_ids(step.result) - _ids(step.args))):
+                subjects.insert(0, Subject(tool=step.tool, result=without_secrets(step.result)))
+                wanted = (wanted - introduced) | _ids(step.args)
+    return tuple(subjects)
+
+
+def _ids(fields: JsonObject) -> set[tuple[str, str]]:
+    return {
+        (kind, str(id_))
+        for name, value in fields.items()
+        if (kind := kind_of(name))
+        for id_ in (value if isinstance(value, list) else [value])
+    }
+
+
+async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[RecordedStep]:
+    """The steps of a saga, and of the earlier turns of its conversation."""
+    sagas = [saga_id]
+    turn = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
+    if turn and await owner_of_session(client, turn[1]):
+        sagas += [f"{turn[1]}/{turn[2]}{number}" for number in range(int(turn[3]) - 1, 0, -1)[:_EARLIER_TURNS]]
+    for saga in sagas:
+        if history := await if_found(client.get_workflow_handle(saga).fetch_history()):
+            for step in reversed(await recorded_steps(history.events, client.data_converter)):
+                yield step
+
+
+# A model's Markdown as a tree of harmless elements. The page never parses markup, and loads no image.
+
+
+def as_elements(text: str) -> list[JsonValue]:
+    """Texts, and elements as ``[tag, attributes, *children]``. What is too long or too deeply nested stays text."""
+    tokens = _PARSER.parse(text) if len(text) <= _MAX_CHARACTERS else None
+    if tokens is None or any(inline.level > _MAX_DEPTH for token in tokens for inline in token.children or ()):
+        return [text]
+    for token in tokens:
+        for inline in token.children or ():
+            inline.children = None  # an image's description, which can be nested without a limit
+    return _children(SyntaxTreeNode(tokens))
+
+
+def _children(node: SyntaxTreeNode) -> list[JsonValue]:
+    return [element for child in node.children for element in _elements(child) if element]
+
+
+def _elements(node: SyntaxTreeNode) -> list[JsonValue]:
+    target = str(node.attrs.get("href", ""))
+    element: JsonValue
+    match node.type:
+        # The address of an image could carry the conversation to another server.
+        case "text" | "image":
+            element = node.content
+        case "code_inline":
+            element = ["code", {}, node.content]
+        case "fence" | "code_block":
+            element = ["pre", {"tabindex": 0}, node.content]
+        case "link" if target.startswith(("https://", "http://", "mailto:")):
+            element = [
+                "a",
+                {"href": target, "title": target, "rel": "noreferrer", "target": "_blank"},
+                *_children(node),
+            ]
+        case "link" | "inline":
+            return _children(node)
+        case "heading":
+            element = ["h2", {}, *_children(node)]
+        case "ordered_list":
+            element = ["ol", {"start": node.attrs.get("start", 1)}, *_children(node)]
+        case _:
+            element = [node.tag, {}, *_children(node)]
+    return [element]

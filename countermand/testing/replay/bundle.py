@@ -13,12 +13,12 @@ from temporalio.client import Client, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.payloads.converter import decode_payloads
-from countermand.saga.history.ledgers import describe_workflow, quoted
+from countermand.saga.history.runs import describe_workflow, quoted
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import workflow_ids_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
-from countermand.saga.model.workflow_ids import workflow_ids_of
 from countermand.saga.recovery.sagas import SagaNotFound
 
 FORMAT = 1

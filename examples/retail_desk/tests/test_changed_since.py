@@ -4,9 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import JsonObject, PlannedStep, Policy, SagaReport, SagaState, Team
+from countermand import PlannedStep, Policy, SagaReport, SagaState, Team
 from countermand.operations import Choice, Decision, decide, revoke
 from countermand.testing import SagaEnv, ScriptCall, ScriptStep, until
+from countermand.tools import JsonObject
 from retail_desk.desk import SHOP
 
 from .conftest import Shop

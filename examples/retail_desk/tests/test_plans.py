@@ -5,7 +5,9 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from countermand import Compensation, Countermand, SagaState, Team, TurnResult
+from countermand import Countermand, SagaState, Team
+from countermand.agents import TurnResult
+from countermand.saga import Compensation
 from countermand.testing import Fault, SagaEnv, ScriptStep, check
 from retail_desk.seed import fill, records
 from retail_desk.tools import TOOLS

@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 from pydantic import BaseModel
 
-from countermand import Countermand, JsonObject, Plan, PlannedStep, Policy, StepContext, Tool, ToolRefused
+from countermand import Countermand, Plan, PlannedStep, Policy, StepContext, ToolRefused
 from countermand.testing import Fault, check, load_tools
+from countermand.tools import JsonObject, Tool
 
 from .conftest import Shop
 

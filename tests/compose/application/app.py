@@ -12,7 +12,8 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
-from countermand import Countermand, ListedEffect, Monitoring, compensable
+from countermand import Countermand, Monitoring, compensable
+from countermand.tools import ListedEffect
 
 RELEASE = "first"
 

@@ -5,7 +5,8 @@ from contextlib import suppress
 import pytest
 from langchain_core.tools import ToolException
 
-from countermand import Countermand, SagaRolledBack, ToolDeclarationError, compensable
+from countermand import Countermand, SagaRolledBack, compensable
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, Desk
 
 

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Edited messages, regenerated answers and overlapping runs: a thread's branch stays true to the far side."""
 
 import operator

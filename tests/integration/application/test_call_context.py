@@ -1,3 +1,4 @@
+# The lambdas here have no annotations.
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """An undo acts for the tenant of its call, or says that it can't."""
 
@@ -17,12 +18,12 @@ from countermand import (
     Principal,
     SagaRolledBack,
     SagaState,
-    ToolDeclarationError,
     compensable,
     irreversible,
 )
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, Desk
 
 TENANT = ContextVar("tenant", default="public")

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false
+# The lambdas here have no annotations.
+# pyright: reportUnknownLambdaType=false
 """Dry runs of graphs and blocks, and the agent that a call names."""
 
 import asyncio
@@ -9,16 +10,9 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
-from countermand import (
-    Countermand,
-    CountermandError,
-    Policy,
-    ToolDeclarationError,
-    compensable,
-    irreversible,
-    read_only,
-)
+from countermand import Countermand, CountermandError, Policy, compensable, irreversible, read_only
 from countermand.agents.conversation.client import Chat
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, chain
 
 DRY: Any = {"configurable": {"thread_id": "1", "dry_run": True}}

@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
-from countermand.saga.recovery.sweep import SweepInput, sweep
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.testing import until
 from tests.support.audit.audited_sagas import entries_of, in_the_log
 from tests.support.audit.held_appends import HeldAppends

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 from langchain_core.messages import ToolMessage
-from langgraph.graph import MessagesState  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import MessagesState
 
 from countermand import Agent, Countermand, Principal, SagaRolledBack, Team, ToolRefused, compensable, read_only
 from countermand.runtime.audit_log import log_location
-from countermand.saga.audit.leaf_checks import read_leaf
-from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.checks import read_leaf
+from countermand.saga.audit.database import read_log
 from countermand.saga.model.masking import SECRET
 from countermand.servers.web.sagas import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep

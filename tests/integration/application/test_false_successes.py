@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """Ordinary uses of LangGraph in which a run could seem complete, or undone, and not be."""
 
 from contextlib import suppress
@@ -19,7 +20,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.types import CachePolicy, Command, interrupt
 
-from countermand import Countermand, SagaRolledBack, ToolDeclarationError, compensable
+from countermand import Countermand, SagaRolledBack, compensable
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import MessagesState  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import MessagesState
 from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, compensable

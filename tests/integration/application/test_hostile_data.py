@@ -1,4 +1,3 @@
-# pyright: reportMissingTypeStubs=false
 """Whoever can write stored data can't choose a module that its reader imports, or a function that it calls."""
 
 import base64
@@ -23,7 +22,7 @@ from pydantic import ValidationError
 from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
 
-from countermand import Countermand, CountermandError, ExternalResult, SagaState
+from countermand import Countermand, CountermandError, SagaState
 from countermand.agents.context.messages import Messages
 from countermand.agents.graphs.threads import STAMP
 from countermand.agents.models.cassette import Cassette
@@ -41,6 +40,7 @@ from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
 from countermand.testing.replay import bundle
+from countermand.tools import ExternalResult
 from countermand.tools.langchain.results import AnyResults
 from tests.support.own_graphs import GO, THREAD
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program

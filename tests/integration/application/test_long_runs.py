@@ -23,7 +23,7 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.agents.graphs.keep_open import abort_transaction
+from countermand.agents.graphs.builtin_tools import abort_transaction
 from countermand.operations import Completion, InvalidCompletion, complete, settled
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk

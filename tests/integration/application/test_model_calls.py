@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """The model calls of a user's graph: audit entries, usage, budgets, the rate, cut answers and summaries."""
 
@@ -19,23 +20,14 @@ from langgraph.types import Command
 from pydantic import Field
 from typing_extensions import override
 
-from countermand import (
-    ApprovalRequest,
-    Budget,
-    CauseKind,
-    Countermand,
-    LedgerSummaryMiddleware,
-    ModelBudgets,
-    Money,
-    Principal,
-    SagaReport,
-    SagaRolledBack,
-)
+from countermand import Budget, Countermand, ModelBudgets, Money, Principal, SagaReport, SagaRolledBack
+from countermand.agents import LedgerSummaryMiddleware
 from countermand.agents.turn.saga_usage import usage_in
+from countermand.saga import ApprovalRequest, CauseKind
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE
-from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import verify
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report

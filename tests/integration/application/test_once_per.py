@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
 """``once_per``: a business action has its effect once, whichever saga calls its tool."""
 
@@ -30,21 +31,21 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     Team,
-    ToolDeclarationError,
     ToolRefused,
     compensable,
     irreversible,
     read_only,
-    served_tools,
     transaction,
 )
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
 from countermand.operations import Choice, Decision, decide
 from countermand.runtime.audit_log import log_location, open_records
-from countermand.saga.model.once import ALREADY_DONE
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga import served_tools
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.recovery.recover import recover
 from countermand.testing import until
+from countermand.tools import ToolDeclarationError
 from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import GO, THREAD, Desk
 from tests.support.sagas.locks import lose_locks

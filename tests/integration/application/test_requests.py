@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A request with an idempotency key has its effects once, and each delivery gets the outcome of the first."""
 
 import asyncio
@@ -37,7 +38,7 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.runs import describe_workflow
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 

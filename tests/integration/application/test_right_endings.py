@@ -1,5 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-# pyright: reportUnknownLambdaType=false
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """A run commits only if it is right, and a run that has left something does not look transient."""
 
 import asyncio
@@ -17,7 +17,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 from typing_extensions import override
 
 from countermand import (
-    CauseKind,
     Countermand,
     CountermandError,
     Principal,
@@ -28,6 +27,7 @@ from countermand import (
     irreversible,
 )
 from countermand.operations import Choice, Decision, NoSuchResidual, decide
+from countermand.saga import CauseKind
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 

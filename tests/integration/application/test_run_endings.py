@@ -24,13 +24,13 @@ from countermand import (
     Principal,
     SagaRolledBack,
     SagaState,
-    TemporalUnreachable,
-    ToolDeclarationError,
     compensable,
     irreversible,
 )
+from countermand.saga import TemporalUnreachable
 from countermand.saga.history.requests import if_found
 from countermand.testing import until
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 

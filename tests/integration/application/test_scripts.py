@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """Plan scripts, and the sandbox, as tools of a user's graph."""
 
 import asyncio
@@ -13,22 +14,12 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command, RetryPolicy
 from typing_extensions import override
 
-from countermand import (
-    Countermand,
-    SagaRolledBack,
-    SagaState,
-    ToolRefused,
-    compensable,
-    irreversible,
-    plan_script_tool,
-    read_only,
-    run_script,
-    undo_to,
-)
-from countermand.saga.model.scope import bound
+from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable, irreversible, read_only
+from countermand.agents import plan_script_tool, run_script, undo_to
+from countermand.saga.model.toolset import bound
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.undo_saga import tools_for
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 

@@ -8,11 +8,11 @@ from typing import Annotated
 
 import pytest
 from langchain_core.messages import AIMessage
-from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Agent, Countermand, Team, TurnResult, irreversible
-from countermand.agents.conversation.client import Chat, NotEditable
-from countermand.agents.conversation.edits import Editing
+from countermand import Agent, Countermand, Team, irreversible
+from countermand.agents import TurnResult
+from countermand.agents.conversation.client import Chat, Editing, NotEditable
 from countermand.agents.conversation.state import Say
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.policy.approvals import decide_approval

@@ -10,8 +10,8 @@ from typing import Annotated, Any, NotRequired
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, AnyMessage
-from langgraph.func import entrypoint, task  # pyright: ignore[reportMissingTypeStubs]
-from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from countermand import Conversation, Countermand, CountermandError, IdempotencyError, Policy, Principal, Team, Trust

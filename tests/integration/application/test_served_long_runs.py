@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
 """A served graph whose saga waits: for the next message, or for a provider."""
 

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """A conversation with a served graph is that graph's thread, and a turn continues from its checkpoints."""
 
 import asyncio
@@ -29,7 +30,7 @@ from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
 from countermand.runtime.audit_log import open_checkpoints, salts_location
 from countermand.runtime.erasure import forget
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import Salts
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """An agent or a block within something else: a larger graph, a thread pool, a web framework."""
 
 from collections.abc import Generator
@@ -17,14 +18,8 @@ from langchain_core.tools import tool
 from langchain_core.tracers.run_collector import RunCollectorCallbackHandler
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import (
-    Countermand,
-    CountermandError,
-    NoTransaction,
-    Principal,
-    SagaRolledBack,
-    compensable,
-)
+from countermand import Countermand, CountermandError, Principal, SagaRolledBack, compensable
+from countermand.saga import NoTransaction
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Tools as people write them: the model sees the same as without Countermand, and the undo gets the same result."""
 
@@ -19,8 +20,9 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, CountermandError, Frozen, JsonObject, SagaRolledBack, StepContext, compensable
+from countermand import Countermand, CountermandError, Frozen, SagaRolledBack, StepContext, compensable
 from countermand.testing import ScriptedModel
+from countermand.tools import JsonObject
 from tests.support.own_graphs import GO, THREAD, Scripted, chain
 
 DAY = date(2030, 1, 1)

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
 """SQL tools and a pack's tools go into a graph as they are, and MCP tools once they are declared."""
 
@@ -17,17 +18,9 @@ from langgraph.prebuilt import ToolNode
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import (
-    Countermand,
-    Frozen,
-    JsonObject,
-    SagaRolledBack,
-    StepContext,
-    ToolDeclarationError,
-    Toolset,
-    compensable,
-)
-from countermand.saga.model.scope import bound
+from countermand import Countermand, Frozen, SagaRolledBack, StepContext, Toolset, compensable
+from countermand.saga.model.toolset import bound
+from countermand.tools import JsonObject, ToolDeclarationError
 from countermand.tools.providers import stripe
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account

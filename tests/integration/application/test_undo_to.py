@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false, reportUnknownVariableType=false
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownLambdaType=false, reportUnknownVariableType=false
 """A graph goes back within its saga."""
 
 from datetime import timedelta
@@ -10,7 +11,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, SagaState, undo_to
+from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, SagaState
+from countermand.agents import undo_to
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, chain
 
 RETRY = RetryPolicy(initial_interval=0, jitter=False, retry_on=LookupError)

@@ -1,3 +1,4 @@
+# The lambdas here have no annotations.
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 # ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
 """An undo counts once its effect is gone, and a report says how that is known."""
@@ -21,19 +22,19 @@ from countermand import (
     Guarantees,
     PartlyDone,
     Pending,
-    ResidualStatus,
     SagaReport,
     SagaRolledBack,
     SagaState,
-    ToolDeclarationError,
     Undone,
     compensable,
 )
 from countermand.operations import settled
 from countermand.runtime.audit_log import log_location
+from countermand.saga import ResidualStatus
+from countermand.saga.audit.checks import read_leaf
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import UndoEntry
-from countermand.saga.audit.leaf_checks import read_leaf
-from countermand.saga.audit.reader import read_log
+from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk
 
 PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))

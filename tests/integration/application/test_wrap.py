@@ -1,3 +1,4 @@
+# The lambdas here have no annotations, and LangGraph is partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """What a wrapped graph returns, streams and raises, and the rules that stand in place of guesses."""
 
@@ -15,7 +16,7 @@ from langgraph.prebuilt import ToolNode
 from pydantic import BaseModel
 
 from countermand import Cost, Countermand, CountermandError, Money, SagaRolledBack, compensable
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 

@@ -1,4 +1,5 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
 """The checkpointer of served graphs, on SQLite. The system tier runs LangGraph's suite on PostgreSQL."""
 
 import os
@@ -13,7 +14,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 
 from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.encoding import Undecodable
+from countermand.cache.values import Undecodable
 from countermand.payloads.encryption import AesGcm
 from tests.support.own_graphs import chain
 

@@ -4,8 +4,7 @@ from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
-from countermand.cache.encoding import Encoding
-from countermand.cache.values import CacheCounters
+from countermand.cache.values import CacheCounters, Encoding
 from tests.support.contexts import KEY, context
 
 

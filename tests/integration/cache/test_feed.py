@@ -7,9 +7,8 @@ from cryptography.fernet import Fernet
 from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
-from countermand.cache.encoding import Encoding
 from countermand.cache.feed import Feed
-from countermand.cache.values import FeedEvent, FeedLost
+from countermand.cache.values import Encoding, FeedEvent, FeedLost
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 
 KEY = "cm:{default/s1}:feed:1"

@@ -1,8 +1,7 @@
 import asyncio
 import time
 
-from countermand.cache.connection import Connection
-from countermand.cache.rate import SharedRate
+from countermand.cache.connection import Connection, SharedRate
 
 
 async def test_processes_share_a_rate(connection: Connection) -> None:

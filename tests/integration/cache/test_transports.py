@@ -13,13 +13,12 @@ from fastmcp.client.auth import BearerAuth
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Role, User
+from countermand.servers.access.users import Quotas, Role, User
 from countermand.servers.sessions import TOOL_RULES
 from tests.support.contexts import context
 from tests.support.mcp.sessions import Sessions

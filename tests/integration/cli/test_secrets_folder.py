@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.cli.options.secrets_folder import SECRETS_FOLDER, load_secrets
+from countermand.cli.main import SECRETS_FOLDER, load_secrets
 from countermand.cli.terminal.console import CommandError
 
 

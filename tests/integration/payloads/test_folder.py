@@ -12,11 +12,10 @@ from temporalio.exceptions import TemporalError
 from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
+from countermand.payloads.converter import PayloadMissing, storage_in
 from countermand.payloads.encryption import AesGcm
-from countermand.payloads.folder import PayloadMissing, storage_in
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.idempotency_keys import without_execution
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.model.ids import RECOVER, without_execution
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke

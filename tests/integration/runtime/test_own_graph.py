@@ -4,7 +4,7 @@ import dataclasses
 from typing import TypedDict
 
 import pytest
-from langgraph.graph import START, StateGraph  # pyright: ignore[reportMissingTypeStubs] - typed, without py.typed
+from langgraph.graph import START, StateGraph
 from temporalio import workflow
 from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin, graph

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.errors import EmbeddedError
+from countermand.runtime.embedded.endpoints import EmbeddedError
 from countermand.runtime.embedded.programs import Program, find_temporal, find_valkey
 from countermand.settings import Settings
 

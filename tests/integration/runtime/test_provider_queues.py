@@ -8,14 +8,13 @@ from typing import NamedTuple
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHandle
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaReport
+from countermand import Plan, PlannedStep, SagaReport
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.provider_queues import queue_of_provider
-from countermand.runtime.worker import run_workers
+from countermand.runtime.worker import queue_of_provider, run_workers
+from countermand.saga import PlannedSaga
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.serving import tools_of
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import replay_all

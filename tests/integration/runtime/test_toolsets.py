@@ -13,7 +13,7 @@ from temporalio.client import Client
 from temporalio.worker import Replayer, Worker
 
 from countermand import CountermandPlugin, StepContext, Toolset
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 from tests.support.providers.account_tools import CHARGES, Charge, charged
 from tests.support.sagas.account_workflow import ChargeAccount
 

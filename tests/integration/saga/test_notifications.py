@@ -9,9 +9,8 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaEntries
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.retries import APPEND, Retry
-from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.retrying import RetryActivity
-from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
+from countermand.saga.recovery.stuck import StuckCause, read_backlog, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until

@@ -7,11 +7,9 @@ import pytest
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand import (
-    CauseKind,
     Frozen,
     IdempotencyError,
     Plan,
-    PlannedSaga,
     PlannedStep,
     Principal,
     SagaReport,
@@ -20,6 +18,7 @@ from countermand import (
     Toolset,
     irreversible,
 )
+from countermand.saga import CauseKind, PlannedSaga
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke

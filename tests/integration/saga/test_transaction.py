@@ -4,7 +4,8 @@ import pytest
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ApplicationError
 
-from countermand import Cause, CauseKind, SagaReport, SagaState
+from countermand import SagaReport, SagaState
+from countermand.saga import Cause, CauseKind
 from countermand.saga.model.types import Outcome
 from countermand.testing.waiting import until
 from tests.support.sagas.hand_written import (

@@ -13,8 +13,7 @@ from joserfc.jwk import ECKey, KeySet, OctKey
 from starlette.responses import JSONResponse
 
 from countermand.cli.commands.token import token
-from countermand.cli.options.users import open_door
-from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.cli.options.listening import listen, open_door, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import ProviderUnavailable

@@ -5,13 +5,14 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
-from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
+from countermand.tools import ProbeAnswer
 from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0

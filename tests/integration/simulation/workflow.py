@@ -22,9 +22,9 @@ from temporalio.common import MetricMeter, Priority, TypedSearchAttributes
 from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
-from countermand import PlannedSaga
+from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.model.workflow_ids import RESIDUALS
+from countermand.saga.model.ids import RESIDUALS
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.clock import now
 from tests.integration.simulation.tasks import RUN_ID, Turn

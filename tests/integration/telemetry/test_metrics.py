@@ -9,12 +9,11 @@ import pytest
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.runtime.http_server import listen
+from countermand.cli.options.listening import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor import Janitor
-from countermand.saga.recovery.janitor_schedule import JANITOR
+from countermand.saga.recovery.janitor import JANITOR, Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
-from langgraph.graph import MessagesState  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import MessagesState
 from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor

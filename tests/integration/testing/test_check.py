@@ -1,5 +1,6 @@
 # ruff: noqa: ANN401 - options are passed on as they are
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownMemberType=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
 
 import json
@@ -16,8 +17,9 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
 
-from countermand import Countermand, CountermandError, Guarantees, SagaTool, compensable, irreversible, read_only
+from countermand import Countermand, CountermandError, Guarantees, compensable, irreversible, read_only
 from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, Recording, check
+from countermand.tools import SagaTool
 
 FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 SOON = timedelta(milliseconds=1)

@@ -1,5 +1,6 @@
 # ruff: noqa: ANN401 - graphs and their options have no common type
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownMemberType=false, reportMissingTypeStubs=false
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A recorded saga of a graph is a test: it touches nothing, and fails at the first step that differs."""
 
 from collections.abc import AsyncIterator, Callable

@@ -18,17 +18,9 @@ from pydantic import BaseModel
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import (
-    Countermand,
-    CountermandError,
-    SagaRolledBack,
-    SagaTool,
-    Settings,
-    ToolDeclarationError,
-    ToolRefused,
-    ToolUnavailable,
-)
+from countermand import Countermand, CountermandError, SagaRolledBack, Settings, ToolRefused, ToolUnavailable
 from countermand.testing import until
+from countermand.tools import SagaTool, ToolDeclarationError
 from countermand.tools.files import undoable
 from tests.support.environments import ROOT
 from tests.support.file_trees import hashes

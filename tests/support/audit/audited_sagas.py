@@ -9,11 +9,11 @@ from temporalio.client import Client
 from countermand import SagaState
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.checks import read_leaf
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry
-from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.log import LOG_FILE, AuditLog
-from countermand.saga.audit.reader import read_log
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.testing.waiting import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest

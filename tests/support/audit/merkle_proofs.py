@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from countermand.saga.audit.merkle import Range, node_hash
+from countermand.saga.audit.chain import Range, node_hash
 
 
 def consistency_ranges(first: int, second: int) -> list[Range]:

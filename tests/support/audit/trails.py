@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from countermand.saga.audit.chain import Receipt
+from countermand.saga.audit.checks import Verification
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import (
     CloseEntry,
     DecisionEntry,
@@ -21,11 +23,8 @@ from countermand.saga.audit.entries import (
     VerdictEntry,
     digest,
 )
-from countermand.saga.audit.findings import Verification
-from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog
-from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
 from countermand.saga.audit.verify import verify
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Effect, Outcome

@@ -7,8 +7,7 @@ from pathlib import Path
 
 from countermand.saga.audit.entries import CloseEntry
 from countermand.saga.audit.keys import load_signer
-from countermand.saga.audit.log import AuditLog
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import AuditLog, Salts
 from countermand.saga.model.reports import SagaState
 
 folder, where, salts, prefix, count = sys.argv[1:]

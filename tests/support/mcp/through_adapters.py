@@ -1,3 +1,4 @@
+# This runs in another environment, with packages that ours lacks.
 # pyright: basic, reportMissingImports=false
 """Charges the shop at a URL through ``langchain-mcp-adapters``, which needs an environment of its own.
 

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager
 
 from temporalio.client import Client
 
-from countermand import Agent, CountermandPlugin, Pack, Team
+from countermand import Agent, CountermandPlugin, Team
+from countermand.agents import Pack
 from countermand.agents.team.definition import ChatModel
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, Talk

@@ -8,14 +8,13 @@ from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.agents.context.messages import Notice, as_notice, refusal_message
-from countermand.agents.team.builtin_tools import BUILTINS
-from countermand.agents.team.definition import CONFIRMED
-from countermand.agents.team.loading import load_tools
-from countermand.saga.model.money import Money
+from countermand.agents.team.definition import BUILTINS, CONFIRMED
+from countermand.agents.team.packs import load_tools
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.arguments import describe_invalid_arguments
-from countermand.tools.builtin.revoke_transaction import Revoked, RevokeTransaction
+from countermand.saga.policy.calls import describe_invalid_arguments
+from countermand.tools.builtin.toolset import Revoked, RevokeTransaction
 from order_desk.cloud import Cluster, LoadBalancer, ProvisionCluster
 from order_desk.dns import DomainRoute, RegisterDomainRoute
 from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock

@@ -6,7 +6,8 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from typing_extensions import override
 
-from countermand import Agent, Pack, Team
+from countermand import Agent, Team
+from countermand.agents import Pack
 from tests.support.own_graphs import Scripted
 from tests.support.providers.slow_bank import SLOW_BANK
 

@@ -5,11 +5,12 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand import Policy, ProbeAnswer, Probed, StepContext, Undone
+from countermand import Policy, Probed, StepContext, Undone
 from countermand.agents.team.definition import Agent, Team
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Guarantees
 

@@ -3,7 +3,8 @@
 from collections import defaultdict
 from pathlib import Path
 
-from countermand import Frozen, ProbeAnswer, Probed, StepContext, Tool, Undone, compensable
+from countermand import Frozen, Probed, StepContext, Undone, compensable
+from countermand.tools import ProbeAnswer, Tool
 from countermand.tools.options import Guarantees
 
 FOLDER = Path(__file__).resolve().parent

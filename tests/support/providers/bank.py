@@ -7,10 +7,8 @@ from countermand import (
     Frozen,
     Money,
     Principal,
-    ProbeAnswer,
     Probed,
     StepContext,
-    Tool,
     ToolRefused,
     Toolset,
     ToolUnavailable,
@@ -18,7 +16,8 @@ from countermand import (
     Undone,
 )
 from countermand.saga.model.types import Effect
-from countermand.tools.trust import with_trust
+from countermand.tools import ProbeAnswer, Tool
+from countermand.tools.declaration import with_trust
 
 DECLINED, UNANSWERED = 402, 504
 """Amounts that the bank refuses, or books without answering."""

@@ -7,7 +7,6 @@ from pydantic import Field
 from temporalio import workflow
 
 from countermand import (
-    ProbeAnswer,
     Probed,
     SagaReport,
     SagaRolledBack,
@@ -20,6 +19,7 @@ from countermand import (
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
+from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Execution, Guarantees
 

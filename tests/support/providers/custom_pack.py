@@ -2,9 +2,10 @@
 
 from pydantic import Field
 
-from countermand import ProbeAnswer, Probed, StepContext, Undone
+from countermand import Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
+from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 

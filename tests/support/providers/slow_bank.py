@@ -6,18 +6,8 @@ from datetime import timedelta
 
 from temporalio.client import Client
 
-from countermand import (
-    Failed,
-    Frozen,
-    Pending,
-    PendingStep,
-    StepContext,
-    ToolRefused,
-    Toolset,
-    Undone,
-    compensable,
-    irreversible,
-)
+from countermand import Failed, Frozen, Pending, StepContext, ToolRefused, Toolset, Undone, compensable, irreversible
+from countermand.saga import PendingStep
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.waiting import until
 

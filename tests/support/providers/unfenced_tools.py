@@ -2,11 +2,12 @@
 
 from datetime import timedelta
 
-from countermand import ProbeAnswer, Probed, StepContext, Undone
+from countermand import Probed, StepContext, Undone
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect
+from countermand.tools import ProbeAnswer
 from order_desk import client
 from order_desk.world.models import inventory
 from order_desk.world.models.common import Page, Undo, UndoResult

@@ -2,7 +2,8 @@
 
 from temporalio import workflow
 
-from countermand import SagaRolledBack, served_tools, transaction
+from countermand import SagaRolledBack, transaction
+from countermand.saga import served_tools
 from tests.support.providers.account_tools import CHARGES, Charge
 
 

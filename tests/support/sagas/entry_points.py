@@ -14,13 +14,10 @@ from temporalio.client import Client
 from countermand import (
     Agent,
     Frozen,
-    JsonObject,
     Plan,
-    PlannedSaga,
     PlannedStep,
     Policy,
     Principal,
-    Saga,
     SagaReport,
     Settings,
     Team,
@@ -31,16 +28,16 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import split_into_pages
-from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
-from countermand.runtime.approver import load_approver
+from countermand.runtime.client import load_approver
+from countermand.saga import PlannedSaga, Saga
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.described import describe
-from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction
+from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until
+from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
 from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.providers.bank import BANK

@@ -9,7 +9,8 @@ from typing import NoReturn
 
 from temporalio import workflow
 
-from countermand import Policy, Saga, SagaReport, SagaRolledBack, transaction
+from countermand import Policy, SagaReport, SagaRolledBack, transaction
+from countermand.saga import Saga
 from countermand.saga.execution.resets import first_reached_after_reset
 
 with workflow.unsafe.imports_passed_through():

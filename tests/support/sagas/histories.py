@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from temporalio.client import Client, WorkflowHistory
 
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.testing.env import replay_workflows
 from tests.protocol.history import check_history
 

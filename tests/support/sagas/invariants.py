@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.idempotency_keys import parse_key
+from countermand.saga.model.ids import parse_key
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset

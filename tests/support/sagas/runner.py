@@ -13,7 +13,7 @@ from temporalio.worker import Worker
 
 from countermand import SagaReport
 from countermand.operations import settled
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Frozen
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest

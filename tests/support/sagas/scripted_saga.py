@@ -5,7 +5,7 @@ import asyncio
 from temporalio import workflow
 
 from countermand import SagaReport, SagaRolledBack, transaction
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Frozen, JsonObject
 
 

@@ -10,7 +10,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.testing.waiting import until
 
 

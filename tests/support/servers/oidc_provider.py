@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from authlib.oauth2 import OAuth2Request
 from joserfc.jwk import RSAKey
-from oidc_provider_mock import User, _app, run_server_in_thread  # pyright: ignore[reportMissingTypeStubs, reportPrivateUsage]
+from oidc_provider_mock import User, _app, run_server_in_thread  # pyright: ignore[reportPrivateUsage]
 from typing_extensions import override
 
 

@@ -11,7 +11,7 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import tools_of
 from countermand.tools.builtin.facts import publish_facts_to
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest

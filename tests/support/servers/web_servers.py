@@ -10,22 +10,22 @@ import pytest
 import uvicorn
 from temporalio.client import Client
 
-from countermand import Policy, SagaOptions
+from countermand import Policy
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
+from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.servers.access.door import Door
-from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Role, User
+from countermand.servers.access.users import Quotas, Role, User
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
 from order_desk.client import providers_at

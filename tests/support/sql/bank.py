@@ -3,7 +3,8 @@
 from dataclasses import replace
 from datetime import timedelta
 
-from countermand import Execution, Frozen, Pack, PlannedStep
+from countermand import Execution, Frozen, PlannedStep
+from countermand.agents import Pack
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.providers import pauses
 from tests.support.sql.shop import DATABASE

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A chat whose process kills itself at a given moment. Its provider is a folder: each booking is a file."""
 

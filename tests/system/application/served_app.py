@@ -7,7 +7,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from langchain_core.messages import AIMessage
-from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from countermand import Countermand, ToolRefused, compensable

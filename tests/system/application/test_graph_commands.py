@@ -13,7 +13,7 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
-from countermand import SagaOptions
+from countermand.saga import SagaOptions
 from countermand.saga.recovery.janitor import Janitor
 from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from langgraph.func import entrypoint
 
-from countermand import Countermand, ListedEffect, Monitoring, compensable
+from countermand import Countermand, Monitoring, compensable
+from countermand.tools import ListedEffect
 
 sagas = Countermand()
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from temporalio.client import Client
 
-from countermand import Countermand, SagaRolledBack, SagaState, TemporalUnreachable, compensable
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand.saga import TemporalUnreachable
 from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.own_graphs import Desk, settings_for

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Countermand, Settings, Team, TurnResult
+from countermand import Countermand, Settings, Team
+from countermand.agents import TurnResult
 from countermand.agents.team.definition import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report

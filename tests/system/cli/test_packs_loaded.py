@@ -10,8 +10,8 @@ from temporalio.client import Client
 
 from countermand import PlannedStep, SagaState
 from countermand.runtime.worker import build_worker
-from countermand.saga.history.ledgers import all_steps
-from countermand.saga.model.idempotency_keys import without_execution
+from countermand.saga.history.runs import all_steps
+from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles

@@ -16,7 +16,8 @@ from tests.support.commands import Commands
 APP = '''
 from datetime import timedelta
 from pathlib import Path
-from countermand import Countermand, Guarantees, ListedEffect, Monitoring, compensable
+from countermand import Countermand, Guarantees, Monitoring, compensable
+from countermand.tools import ListedEffect
 
 async def booked():
     return [ListedEffect(key=file.read_text(), kind="booking", id=file.name) for file in Path("booked").iterdir()]

@@ -11,7 +11,8 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, KeepOpenMiddleware, Pack, SagaRolledBack, Team, ToolRefused, compensable
+from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, compensable
+from countermand.agents import Pack
 from tests.support.models.travel import DESK
 from tests.support.own_graphs import GO, THREAD, Scripted
 

@@ -9,7 +9,7 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGenerationChunk
 from typing_extensions import override
 
-from countermand import Pack
+from countermand.agents import Pack
 from order_desk.pack import DEMO
 from order_desk.stub.model import StubModel
 

@@ -9,10 +9,11 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand import Plan, PlannedSaga, Team
-from countermand.agents.turn.request import TurnInput
+from countermand import Plan, Team
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga import PlannedSaga
+from countermand.saga.model.ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
 from order_desk.teams import ORDER_TEAM
 from order_desk.world.faults import Fault

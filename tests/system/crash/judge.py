@@ -2,9 +2,9 @@
 
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
 from order_desk.pack import DEMO
 from order_desk.world.control import State

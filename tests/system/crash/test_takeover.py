@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from countermand import Policy
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.reports import SagaState
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report

@@ -14,11 +14,11 @@ from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.runtime.embedded.process import Server, run_servers
+from countermand.runtime.embedded.servers import Server, run_servers
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.model.toolset import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor_schedule import schedule_janitor
+from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest

@@ -15,7 +15,7 @@ from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.cli import main
 from countermand.runtime.client import connect
 from countermand.settings import Settings

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
 """Secrets that are seeded into runs on real servers are not found anywhere afterwards (I11)."""
 
@@ -23,7 +24,7 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
-from countermand.cache.encoding import Encoding
+from countermand.cache.values import Encoding
 from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect

@@ -12,7 +12,7 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
-from countermand.saga.model.idempotency_keys import without_execution
+from countermand.saga.model.ids import without_execution
 from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest

@@ -13,8 +13,8 @@ from temporalio.client import Client, WorkflowExecutionStatus, WorkflowHandle
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer, Worker
 
-from countermand import SagaOptions
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.saga import SagaOptions
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import JsonObject
 from examples import reference_article

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import TemporalUnreachable
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import Endpoints
+from countermand.saga import TemporalUnreachable
 from tests.support.servers.certificates import write_certificate
 from tests.support.servers.tcp_proxy import tcp_proxy
 

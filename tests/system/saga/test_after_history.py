@@ -13,7 +13,7 @@ from countermand import IdempotencyError, Plan, PlannedStep, SagaState, StepCont
 from countermand.runtime.audit_log import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.model.serving import ToolsetInterceptor, tools_of
+from countermand.saga.model.toolset import ToolsetInterceptor, tools_of
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile

@@ -15,10 +15,9 @@ from countermand import SagaReport, SagaState
 from countermand.operations import settled
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.idempotency_keys import without_execution
+from countermand.saga.model.ids import RECOVER, without_execution
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import Outcome
-from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke

@@ -6,8 +6,7 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
-from countermand.runtime.embedded.process import run_servers
-from countermand.runtime.embedded.servers import Ports, valkey
+from countermand.runtime.embedded.servers import Ports, run_servers, valkey
 from countermand.settings import Settings
 from tests.support.commands import Commands
 from tests.support.servers.postgres import serve_postgresql

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from rich.console import Console
 
-from countermand.cli.commands.chat.approval_prompt import describe
+from countermand.cli.commands.chat.display import describe
 from countermand.saga.model.reports import ApprovalRequest
 
 

@@ -17,10 +17,9 @@ from rich.text import Text
 
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
 from countermand.agents.turn.ending import Ending
-from countermand.cli.commands.swarm.report_files import as_csv, as_html
-from countermand.cli.terminal.console import print_json, stderr, stdout
-from countermand.cli.terminal.escaping import MAX_LINE, in_json, one_line, visible
-from countermand.cli.terminal.logs import log_to_stderr
+from countermand.cli.commands.swarm.report import as_csv, as_html
+from countermand.cli.terminal.console import MAX_LINE, in_json, one_line, print_json, stderr, stdout, visible
+from countermand.cli.terminal.streams import log_to_stderr
 from countermand.saga.model.reports import Cause, CauseKind, Residual
 
 HOSTILE = "\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from datetime import timedelta
 
-import kubernetes_validate  # pyright: ignore[reportMissingTypeStubs]
+import kubernetes_validate
 import pytest
 import yaml
 from pydantic import BaseModel, JsonValue, TypeAdapter

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from countermand.runtime.doctor.variables import VARIABLES
+from countermand.runtime.doctor.facts import VARIABLES
 
 PAGE = Path(__file__).parents[3] / "docs/reference/settings.md"
 HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from countermand.runtime.doctor.variables import VARIABLES
+from countermand.runtime.doctor.facts import VARIABLES
 from tests.unit.docs.settings_table import PAGE, settings_table
 
 ROOT = Path(__file__).parents[3]

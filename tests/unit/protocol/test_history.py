@@ -55,7 +55,7 @@ def commits_after_the_cancel(events: Events) -> None:
 
 
 def ends_before_its_undos(events: Events) -> None:
-    events[30] = events.pop(42)
+    events[30] = events.pop(max(events))
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from countermand.agents.models.files import grant_model
-from countermand.runtime.embedded.state_folder import make_folder
+from countermand.runtime.embedded.endpoints import make_folder
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import Salts
 
 CREATORS: dict[str, Callable[[Path], object]] = {
     "embedded servers": make_folder,

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from countermand import ProbeAnswer, Probed, StepContext, Undone
+from countermand import Probed, StepContext, Undone
 from countermand.saga.execution.evidence import verified_undo
 from countermand.saga.model.activity_inputs import Evidence
+from countermand.tools import ProbeAnswer
 from tests.integration.simulation.tools import TOOLS, Given, Made
 
 FOUND, NOTHING, UNKNOWN = ProbeAnswer.LANDED, ProbeAnswer.NOT_LANDED, ProbeAnswer.UNKNOWN

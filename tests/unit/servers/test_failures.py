@@ -4,8 +4,8 @@ import pytest
 from sqlalchemy.exc import OperationalError
 from temporalio.exceptions import TemporalError
 
-from countermand.payloads.folder import PayloadMissing
-from countermand.saga.audit.errors import AuditError
+from countermand.payloads.converter import PayloadMissing
+from countermand.saga.model.errors import AuditError
 from countermand.servers.access.failures import EXPECTED, describe
 
 

@@ -5,9 +5,9 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Execution, Frozen, Guarantees, ProbeAnswer, Probed, StepContext, Undone, compensable
-from countermand.saga.model.guarantee import guarantee_of
-from countermand.saga.model.tool import Tool
+from countermand import Execution, Frozen, Guarantees, Probed, StepContext, Undone, compensable
+from countermand.saga.model.tool import Tool, guarantee_of
+from countermand.tools import ProbeAnswer
 from tests.support.contract import Happened, Rule, check_tool
 
 MINUTES = timedelta(minutes=5)

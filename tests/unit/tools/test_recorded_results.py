@@ -17,8 +17,9 @@ from langgraph.types import Command
 from pydantic import BaseModel, SecretStr, v1
 from typing_extensions import TypedDict
 
-from countermand import ExternalResult, ToolUnavailable
+from countermand import ToolUnavailable
 from countermand.saga.model.values import EXACT_VALUE, load
+from countermand.tools import ExternalResult
 from countermand.tools.langchain.results import AnyResults
 
 

@@ -9,7 +9,7 @@ Throttling has many names; AWS sends no delay with it. Source: ``botocore/retrie
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ from pydantic.alias_generators import to_pascal
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 
 ResponseT = TypeVar("ResponseT", bound="Response")
 
@@ -43,6 +43,13 @@ _THROTTLED = frozenset(
     # Route 53 applies one batch at a time.
     | {"PriorRequestNotComplete"}
 )
+
+ValueT = TypeVar("ValueT")
+
+SETTLES_WITHIN = timedelta(minutes=30)
+"""The deadline of what is pending at AWS; most changes take a minute or two."""
+
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,3 +170,16 @@ def _refused_or_unavailable(operation: str, error: ClientError) -> ToolRefused |
         return ToolUnavailable(text, retry_after=THROTTLED_DELAY)
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
     return ToolUnavailable(text) if status >= HTTPStatus.INTERNAL_SERVER_ERROR else Refused(text, code)
+
+
+# Waiting for AWS, whose lists and states lag behind what was done.
+
+
+async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
+    """Read again, with growing pauses, until the value is truthy or the time is over; returns the last value."""
+    # Only the pauses count, so the last read begins after the time is over, however slow the others were.
+    left, pause = within.total_seconds(), _FIRST_PAUSE
+    while not (value := await read()) and left > 0:
+        await asyncio.sleep(min(pause, left))
+        left, pause = left - pause, min(2 * pause, _LONGEST_PAUSE)
+    return value

@@ -11,19 +11,20 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
+    SETTLES_WITHIN,
     TOOL_TAG,
     Refused,
     Response,
     call,
     call_all,
+    poll,
     visible_within,
 )
-from countermand.tools.providers.aws.waiting import SETTLES_WITHIN, poll
 
 TERMINATION_DELAY = timedelta(seconds=15)
 """Delay before an instance that is not visible yet is looked at again."""

@@ -10,12 +10,11 @@ import hashlib
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.providers.aws.connection import KEY_TAG, Refused, Response, call, call_all
+from countermand.tools.providers.aws.connection import KEY_TAG, SETTLES_WITHIN, Refused, Response, call, call_all
 from countermand.tools.providers.aws.instances import Tag, describe
-from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 PORT = 80
 

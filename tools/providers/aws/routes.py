@@ -12,12 +12,11 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
-from countermand.tools.providers.aws.connection import Refused, Response, call, call_all
+from countermand.tools.providers.aws.connection import SETTLES_WITHIN, Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target
-from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 HostName = Annotated[
     str, StringConstraints(to_lower=True, max_length=253, pattern=r"^([A-Za-z0-9-]{1,63}\.)+[A-Za-z0-9-]{2,63}$")

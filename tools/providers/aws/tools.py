@@ -12,10 +12,10 @@ from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 from countermand.tools.providers.aws import instances, load_balancers, routes
+from countermand.tools.providers.aws.connection import SETTLES_WITHIN
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
 from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostName
-from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 

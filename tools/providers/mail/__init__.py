@@ -4,6 +4,6 @@ Install the extra ``mail``, and set ``COUNTERMAND_TOOLS=countermand.tools.provid
 names are for tools of your own, for example with arguments that come from your database.
 """
 
-from countermand._lazy import exports
+from countermand._imports import exports
 
 __getattr__, __all__ = exports(__name__, extra="mail")  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -1,17 +1,150 @@
-"""The tool of the mail pack."""
+"""The mail pack's tool, and the function by which it sends a message over SMTP."""
 
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from datetime import timedelta
+from email.message import EmailMessage
+from email.utils import formatdate
+from hashlib import sha256
+from typing import Literal
 
-from pydantic import EmailStr, Field
+from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException
+from pydantic import EmailStr, Field, SecretStr
+from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution
-from countermand.tools.providers.mail import smtp
-from countermand.tools.providers.mail.smtp import SentMail
+
+STEP_HEADER = "X-Countermand-Step"
+"""The header with the key of the step that sent a message."""
+
+_TIMEOUT = 10.0
+"""Seconds for each response; shorter than the tool's start-to-close."""
 
 SEND_TIMEOUT = timedelta(seconds=15)
+
+
+# Sending mail over SMTP, at most once.
+#
+# Until the message is handed over, a failure means that nothing was sent. Once it is, only the server's response says
+# whether it was accepted: if that is lost, the outcome is unknown, and SMTP has no way to ask. Such a message is never
+# sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
+
+
+class MailAccount(BaseSettings):
+    """The server and the sender: ``SMTP_HOST``, ``SMTP_PASSWORD`` and so on, in the worker's environment only.
+
+    Attributes:
+        host: The server's name.
+        port: Its port.
+        tls: STARTTLS, TLS from the start, or none.
+        username: The user, if the server requires one.
+        password: The user's password.
+        sender: The address that messages are from.
+
+    Example::
+
+        MailAccount(host="smtp.example.com", sender="orders@example.com")
+    """
+
+    model_config = SettingsConfigDict(env_prefix="SMTP_", env_file=".env", extra="ignore", frozen=True)
+
+    host: str = ""
+    port: int = 587
+    tls: Literal["start", "implicit", "none"] = "start"
+    username: str | None = None
+    password: SecretStr | None = None
+    sender: EmailStr | None = None
+
+
+class SentMail(Frozen):
+    """A message that the server accepted.
+
+    Attributes:
+        message_id: Its ``Message-ID`` header.
+        to: The recipient.
+
+    Example::
+
+        print(sent.message_id)
+    """
+
+    message_id: str
+    to: EmailStr
+
+
+async def _from_environment() -> MailAccount:
+    return MailAccount()
+
+
+_account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account", default=_from_environment)
+
+
+def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
+    """Inside, take the account from a function instead of the environment; it is called for each message.
+
+    Example::
+
+        with use_account(read_account_from_vault):
+            ...
+    """
+    return bound(_account, account)
+
+
+async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:
+    """Send a plain-text message.
+
+    Raises:
+        ToolRefused: It was certainly not sent.
+        ToolUnavailable: It may have been sent.
+
+    Example::
+
+        sent = await send(call, to="ada@example.com", subject="Your order", body="Thank you.")
+    """
+    if call.attempt > 1:
+        raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")
+    account = await _account.get()()
+    if not account.host or account.sender is None:
+        raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")
+    message = EmailMessage()
+    message["From"], message["To"], message["Subject"] = account.sender, to, subject
+    message["Date"] = formatdate(localtime=False)
+    message["Message-ID"] = f"<{sha256(call.step_key.encode()).hexdigest()[:32]}@{account.sender.partition('@')[2]}>"
+    message[STEP_HEADER] = call.step_key
+    message.set_content(body)
+    server = SMTP(
+        hostname=account.host,
+        port=account.port,
+        username=account.username,
+        password=account.password.get_secret_value() if account.password else None,
+        use_tls=account.tls == "implicit",
+        start_tls=account.tls == "start",
+        timeout=_TIMEOUT,
+    )
+    try:
+        try:
+            await server.connect()
+            await server.mail(account.sender)
+            await server.rcpt(to)
+        except SMTPAuthenticationError:
+            # Some servers repeat what they received.
+            raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
+        except (SMTPException, OSError) as error:
+            raise ToolRefused(f"not sent: {error}") from None
+        try:
+            await server.data(message.as_bytes())
+        except SMTPDataError as error:
+            raise ToolRefused(f"not sent: {error}") from None
+        except (SMTPException, OSError) as error:
+            raise ToolUnavailable(f"it may have been sent: {error}") from None
+    finally:
+        server.close()
+    return SentMail(message_id=message["Message-ID"], to=to)
 
 
 class SendMail(Frozen):
@@ -28,7 +161,7 @@ class SendMail(Frozen):
 )
 async def send_mail(call: StepContext, args: SendMail) -> SentMail:
     """Send an e-mail. It can't be undone."""
-    return await smtp.send(call, to=args.to, subject=args.subject, body=args.body)
+    return await send(call, to=args.to, subject=args.subject, body=args.body)
 
 
 TOOLS = Toolset(send_mail)

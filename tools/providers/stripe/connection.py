@@ -12,10 +12,11 @@ Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
+from fractions import Fraction
 from functools import lru_cache
 from http import HTTPStatus
 from typing import TypeVar
@@ -23,10 +24,12 @@ from typing import TypeVar
 import stripe
 from pydantic import Field, PositiveFloat, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
+from stripe import PaymentIntent, Refund
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import parse_retry_after
-from countermand.saga.model.scope import bound
+from countermand.saga.model.toolset import bound
 
 ResponseT = TypeVar("ResponseT")
 
@@ -35,6 +38,26 @@ RESPONSE_TIMEOUT = timedelta(seconds=8)
 
 IN_USE_DELAY = timedelta(seconds=3)
 """Delay before a key that is in use is sent again; Stripe does not name one."""
+
+_FACTORS = {
+    # Without decimals, but sent with two.
+    "isk": Fraction(100),
+    "ugx": Fraction(100),
+    # Two decimals by ISO 4217, none at Stripe.
+    "mga": Fraction(1, 100),
+}
+_THREE_DECIMALS = frozenset({"bhd", "jod", "kwd", "omr", "tnd"})
+
+Send = Callable[[str], Awaitable[ResponseT]]
+"""Sends a request with the given idempotency key."""
+
+TOMBSTONE = "countermand_tombstone"
+"""The metadata of a payment intent that only occupies a key."""
+
+_KEYS = 5
+
+KEY, CAPTURE_KEY, TOOL = "countermand_key", "countermand_capture_key", "countermand_tool"
+"""The metadata fields with the keys of the steps that made a hold, a refund or a capture, and with the hold's tool."""
 
 
 class StripeAccount(BaseSettings):
@@ -158,3 +181,109 @@ def _text(error: stripe.StripeError) -> str:
     """Stripe's message for people, with the request's id for its support."""
     message = (error.user_message or type(error).__name__).split("\n")[0].removesuffix(".")
     return f"Stripe: {message}" + (f" (request {error.request_id})" if error.request_id else "")
+
+
+# Amounts in Stripe's minor units, which differ from ISO 4217 for some currencies.
+#
+# Source: https://docs.stripe.com/currencies#minor-units.
+
+
+def to_stripe(money: Money) -> int:
+    """An amount as Stripe expects it.
+
+    Raises:
+        ToolRefused: Stripe can't charge this exact amount.
+    """
+    amount = money.amount * _FACTORS.get(money.currency, Fraction(1))
+    if amount.denominator != 1 or (money.currency in _THREE_DECIMALS and amount % 10):
+        raise ToolRefused(f"Stripe can't charge exactly {money}: round the amount")
+    return int(amount)
+
+
+def from_stripe(amount: int, currency: str) -> Money:
+    """An amount that Stripe returned."""
+    return Money(amount=int(amount / _FACTORS.get(currency, Fraction(1))), currency=currency)
+
+
+# Stripe's idempotency keys: one effect per step, however often and however late a call is repeated.
+#
+# Stripe stores the first response of a key for at least 24 hours, a 500 included, and then forgets the key. So a call
+# that may have been made before is looked up first, and a step whose key is stuck with a 500 continues with the next
+# key. Source: https://docs.stripe.com/api/idempotent_requests.
+
+
+def _keys(key: str) -> Iterator[str]:
+    """The keys of a step, in the order in which they are used."""
+    yield key
+    for number in range(2, _KEYS + 1):
+        yield f"{key}:{number}"
+
+
+async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitable[ResponseT | None]]) -> ResponseT:
+    """Send a request that has at most one effect.
+
+    Args:
+        key: The step's key.
+        send: Sends the request.
+        find: Looks for its effect; called when a key is stuck with a server error.
+    """
+    for candidate in _keys(key):
+        try:
+            return await send(candidate)
+        except StoredFailure:
+            if (effect := await find()) is not None:
+                return effect
+    raise ToolUnavailable(f"Stripe failed {_KEYS} times for {key}")
+
+
+async def close(key: str, amount: int, currency: str, send: Send[object]) -> None:
+    """Make sure that no request with a step's key can have an effect from now on.
+
+    A key that was never used is used up, by a payment intent without a payment method: Stripe then refuses the step's
+    own request, which has other parameters. For a used key, the step's own request is repeated: it returns the stored
+    response and has no effect, and it fails while the first request is still running.
+
+    Raises:
+        ToolUnavailable: A request is still running.
+    """
+    for candidate in _keys(key):
+        try:
+            await _occupy(candidate, amount, currency)
+        except KeyReused:
+            try:
+                await send(candidate)
+            except StoredFailure:
+                continue
+            except ToolRefused:
+                pass
+        return
+
+
+async def _occupy(key: str, amount: int, currency: str) -> None:
+    intents = client().v1.payment_intents
+    intent = await answered(
+        intents.create_async(
+            {
+                "amount": amount,
+                "currency": currency,
+                "allowed_payment_method_types": ["card"],
+                "metadata": {TOMBSTONE: key},
+            },
+            {"idempotency_key": key},
+        )
+    )
+    try:
+        await answered(
+            intents.cancel_async(intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": f"{key}:closed"})
+        )
+    except ToolRefused:
+        # An earlier attempt canceled it more than 24 hours ago.
+        return
+
+
+# What steps write into Stripe's objects.
+
+
+def metadata_of(made: PaymentIntent | Refund, field: str) -> str | None:
+    """A field of an object's metadata."""
+    return made.metadata[field] if made.metadata and field in made.metadata else None

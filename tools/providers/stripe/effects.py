@@ -6,12 +6,18 @@ from datetime import timedelta
 
 from stripe import Charge, PaymentIntent
 
-from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
+from countermand.saga.model.tool import EffectStatus, ListedEffect
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.tools.providers.stripe.amounts import from_stripe
-from countermand.tools.providers.stripe.connection import answered, client
-from countermand.tools.providers.stripe.metadata import CAPTURE_KEY, KEY, TOOL, metadata_of
-from countermand.tools.providers.stripe.refunds import failure_of
+from countermand.tools.providers.stripe.connection import (
+    CAPTURE_KEY,
+    KEY,
+    TOOL,
+    answered,
+    client,
+    from_stripe,
+    metadata_of,
+)
+from countermand.tools.providers.stripe.payments import failure_of
 
 _REFUNDS_FAIL_WITHIN = timedelta(days=67)
 """30 days to settle, 30 for a bank to return the money, and a week until the next comparison."""

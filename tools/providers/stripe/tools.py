@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.money import Money
 from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable

@@ -7,9 +7,15 @@ from pydantic import BaseModel, ValidationError
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.pending import Completion
-from countermand.tools.providers.stripe.connection import answered, client, current_account
-from countermand.tools.providers.stripe.metadata import CAPTURE_KEY, KEY, metadata_of
-from countermand.tools.providers.stripe.refunds import failure_of
+from countermand.tools.providers.stripe.connection import (
+    CAPTURE_KEY,
+    KEY,
+    answered,
+    client,
+    current_account,
+    metadata_of,
+)
+from countermand.tools.providers.stripe.payments import failure_of
 
 
 class InvalidWebhook(CountermandError):

@@ -16,14 +16,11 @@ from countermand.agents.conversation.client import (
 )
 from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.team.definition import Team
-from countermand.agents.team.loading import load_tools
-from countermand.agents.team.packs import Pack, pack_of
-from countermand.agents.team.simulator import Simulator
+from countermand.agents.team.packs import Pack, Simulator, load_tools, pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal
-from countermand.cli.options.graphs import GraphChoice, choose_responder, default_graph
-from countermand.cli.options.models import choose_model, choose_team
+from countermand.cli.options.graphs import GraphChoice, choose_model, choose_responder, choose_team, default_graph
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -31,8 +28,7 @@ from countermand.cli.terminal.console import (
 )
 from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.approver import options_of
-from countermand.runtime.client import connect
+from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from pydantic import ValidationError
+from rich.console import Console
 from temporalio.service import RPCError
 
 from countermand.agents.context.attachments import Attachment
@@ -20,33 +21,29 @@ from countermand.agents.conversation.client import (
     TurnLost,
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
-from countermand.agents.team.packs import pack_of
-from countermand.agents.team.simulator import Simulator
-from countermand.agents.turn.result import TurnResult, describe_settlement
-from countermand.cli.commands.chat import slash_commands
-from countermand.cli.commands.chat.approval_prompt import ask, describe, how_to_grant
-from countermand.cli.commands.chat.dry_run import NOTHING_DONE, show_plan
-from countermand.cli.commands.chat.live_steps import LiveSteps
+from countermand.agents.team.packs import Simulator, SimulatorState, pack_of
+from countermand.agents.turn.messages import TurnResult, describe_settlement
+from countermand.cli.commands.chat.display import NOTHING_DONE, LiveSteps, ask, describe, how_to_grant, show_plan
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
+    HINT_AFTER,
     NO_EFFECT,
     OPEN,
     CommandError,
     exit_code_of,
+    one_line,
     print_json,
     stderr,
     stdout,
+    with_hint,
     worst,
 )
-from countermand.cli.terminal.escaping import one_line
-from countermand.cli.terminal.hints import HINT_AFTER, with_hint
 from countermand.cli.terminal.interruption import run_in
-from countermand.cli.terminal.streams import OutputBroken
-from countermand.cli.terminal.utf8_input import check_text
-from countermand.runtime.approver import load_approver
+from countermand.cli.terminal.streams import OutputBroken, check_text
+from countermand.runtime.client import load_approver
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
@@ -113,7 +110,7 @@ class Terminal:
             self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
         if self._simulator:
             with suppress(CountermandError):
-                slash_commands.show_hint(run_in(self._runner, self._simulator.read()), self._console)
+                show_hint(run_in(self._runner, self._simulator.read()), self._console)
         self._console.print(_KEYS, style="dim")
         for text in _input_lines():
             code = self._handle(text)
@@ -121,7 +118,7 @@ class Terminal:
                 return interruption.exit_code()
             if self._simulator and code not in {NO_EFFECT, ERROR}:
                 with suppress(CountermandError):
-                    slash_commands.show_held(run_in(self._runner, self._simulator.read()), self._console)
+                    show_held(run_in(self._runner, self._simulator.read()), self._console)
         self._console.print(f"\nContinue with: countermand chat{options} --session {self._talk.session}", style="dim")
         # The user has seen how each turn ended.
         return COMMITTED
@@ -158,10 +155,10 @@ class Terminal:
                 self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
-        if self._simulator is None or not slash_commands.is_command(text):
+        if self._simulator is None or not is_command(text):
             return self._turn(text)
         try:
-            run_in(self._runner, slash_commands.run_command(text, self._simulator, self._console))
+            run_in(self._runner, run_command(text, self._simulator, self._console))
         except CountermandError as error:
             return self._fail(str(error))
         return NO_EFFECT
@@ -338,3 +335,47 @@ def _input_lines() -> Iterator[str]:
         check_text(line, f"standard input, line {number}")
         if line.strip():
             yield line
+
+
+# The commands at the prompt of ``chat`` that control simulated providers.
+
+
+def is_command(text: str) -> bool:
+    """Whether a line is for the terminal, not for the agents."""
+    return text.startswith("/")
+
+
+async def run_command(text: str, simulator: Simulator, console: Console) -> None:
+    """Run ``/fault``, ``/fault NAME`` or ``/fault off``, and show the state. Raises ``CountermandError``."""
+    match text.split():
+        case ["/fault", "off"]:
+            for fault in (await simulator.read()).faults:
+                await simulator.switch(fault.name, on=False)
+        case ["/fault", name]:
+            await simulator.switch(name, on=True)
+        case ["/fault" | "/help"]:
+            pass
+        case _:
+            raise CountermandError(f"unknown command {text[:40]!r}: use /fault, /fault NAME or /fault off")
+    state = await simulator.read()
+    for fault in state.faults:
+        line = f"{'on ' if fault.on else '   '} /fault {fault.name:<5} {fault.label}. {fault.consequence}"
+        console.print(line, style="yellow" if fault.on else "dim", soft_wrap=True)
+    show_held(state, console)
+
+
+def show_hint(state: SimulatorState, console: Console) -> None:
+    """Invite the user to try the first fault."""
+    for fault in state.faults[:1]:
+        invitation = f"To see a rollback, type /fault {fault.name} before you confirm."
+        console.print(
+            f"{invitation} /fault lists all faults, and what the providers hold.", style="dim", soft_wrap=True
+        )
+
+
+def show_held(state: SimulatorState, console: Console) -> None:
+    """Show what the providers hold, and which faults are still on."""
+    held = ", ".join(f"{kind} {amount}" for kind, amount in state.held.items() if amount)
+    faults = ", ".join(fault.name for fault in state.faults if fault.on)
+    reminder = f" Faults on: {faults} (/fault off ends them)." if faults else ""
+    console.print(f"The providers hold: {held or 'nothing'}.{reminder}", style="dim", soft_wrap=True)

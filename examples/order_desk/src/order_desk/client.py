@@ -20,8 +20,9 @@ from typing import TypeVar
 import httpx2
 from pydantic import BaseModel, ValidationError
 
-from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.testing import simulator_url
+from countermand.tools import ProbeAnswer
 from order_desk.world.errors import ErrorBody, ErrorDetail
 from order_desk.world.models import common
 

@@ -10,7 +10,6 @@ from countermand import (
     Execution,
     Frozen,
     Guarantees,
-    ListedEffect,
     Monitoring,
     Probed,
     StepContext,
@@ -18,6 +17,7 @@ from countermand import (
     Undone,
     compensable,
 )
+from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_total

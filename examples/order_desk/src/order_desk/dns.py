@@ -8,7 +8,6 @@ from countermand import (
     Execution,
     Frozen,
     Guarantees,
-    ListedEffect,
     Monitoring,
     Probed,
     StepContext,
@@ -17,6 +16,7 @@ from countermand import (
     compensable,
     read_only,
 )
+from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.cloud import find_load_balancer
 from order_desk.fields import HostName, Identifier

@@ -8,7 +8,6 @@ from countermand import (
     Execution,
     Frozen,
     Guarantees,
-    ListedEffect,
     Money,
     Monitoring,
     Probed,
@@ -17,6 +16,7 @@ from countermand import (
     compensable,
     read_only,
 )
+from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import HostName, Identifier
 from order_desk.world.models import inventory as wire

@@ -2,18 +2,8 @@
 
 from pydantic import EmailStr, Field
 
-from countermand import (
-    Execution,
-    Frozen,
-    Guarantees,
-    ListedEffect,
-    Monitoring,
-    Probed,
-    StepContext,
-    Trust,
-    irreversible,
-    read_only,
-)
+from countermand import Execution, Frozen, Guarantees, Monitoring, Probed, StepContext, Trust, irreversible, read_only
+from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import Quote, find_quote

@@ -18,7 +18,6 @@ from countermand import (
     Guarantees,
     Limit,
     Monitoring,
-    Pack,
     Pending,
     Policy,
     StepContext,
@@ -27,6 +26,7 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.agents import Pack
 from countermand.tools.providers.aws import TOOLS as AWS
 from countermand.tools.providers.aws import Instances, Launch, find_launch, launch, list_instances, terminate
 from countermand.tools.providers.mail import TOOLS as MAIL

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from countermand import BatchRecord, Pack
+from countermand.agents import BatchRecord, Pack
 from order_desk import cloud, dns, inventory, mail, payments
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for

@@ -2,20 +2,8 @@
 
 from pydantic import Field
 
-from countermand import (
-    Cost,
-    EffectStatus,
-    Execution,
-    Frozen,
-    Guarantees,
-    ListedEffect,
-    Money,
-    Monitoring,
-    Probed,
-    StepContext,
-    Undone,
-    compensable,
-)
+from countermand import Cost, Execution, Frozen, Guarantees, Money, Monitoring, Probed, StepContext, Undone, compensable
+from countermand.tools import EffectStatus, ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_total

@@ -10,8 +10,9 @@ from typing import NamedTuple
 import httpx2
 from pydantic import BaseModel, TypeAdapter
 
-from countermand import CountermandError, JsonObject, Money, Team
+from countermand import CountermandError, Money, Team
 from countermand.testing import FaultSwitch, SimulatorState
+from countermand.tools import JsonObject
 
 
 class _Fault(NamedTuple):

@@ -13,7 +13,7 @@ from countermand.agents.context.messages import open_calls
 from countermand.agents.conversation.client import Chat, SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.env import Talk

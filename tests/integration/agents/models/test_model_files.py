@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from countermand import CauseKind
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.scripted import load_script
 from countermand.agents.swarm.batch_file import read_batch
+from countermand.saga import CauseKind
 from order_desk.pack import DEMO
 from order_desk.testing import DemoEnv
 

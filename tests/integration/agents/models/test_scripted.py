@@ -7,11 +7,12 @@ import pytest
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
 from pydantic import BaseModel
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
+from countermand.saga import CauseKind
 from order_desk.pack import DEMO
 from order_desk.testing import DemoEnv
 

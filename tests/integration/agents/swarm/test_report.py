@@ -9,16 +9,15 @@ import pytest
 from langchain_core.messages import ToolMessage
 from typing_extensions import override
 
-from countermand import Cause, CauseKind, SagaReport, SagaState
+from countermand import SagaReport, SagaState
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import split_into_pages
-from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.line_results import money_moved
+from countermand.agents.swarm.lines import Line, money_moved, split_into_pages
 from countermand.agents.swarm.report import ReportLine, SwarmReport, read_report, summarize
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.result import TurnResult
-from countermand.cli.commands.swarm.report_files import as_csv, as_html
+from countermand.agents.turn.messages import TurnResult
+from countermand.cli.commands.swarm.report import as_csv, as_html
+from countermand.saga import Cause, CauseKind
 from countermand.saga.model.reports import Compensation, Residual, StepReport
 from countermand.saga.model.types import Outcome
 from order_desk.payments import authorize_payment, capture_payment

@@ -8,12 +8,12 @@ from temporalio.client import Client
 
 from countermand.agents.team.definition import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
-from countermand.runtime.doctor.collect import collect
+from countermand.runtime.doctor.facts import collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.recovery.janitor_schedule import schedule_janitor
+from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
 from tests.support.servers.namespaces import new_namespace

@@ -14,21 +14,20 @@ from typing_extensions import override
 from countermand import Policy, SagaState
 from countermand.agents.conversation.client import Chat
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
-from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import reconcile, verify
 from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.retries import APPEND
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation
+from countermand.saga.recovery.janitor import SweepInput, sweep
+from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, repair
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv, WorldUnderTest

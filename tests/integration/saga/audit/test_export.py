@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.export import export, prove
 from countermand.saga.audit.keys import KEYRING_FILE
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.audit.reader import read_log
+from countermand.saga.model.errors import AuditError
 from tests.support.audit.trails import Trail
 
 VERIFIER = Path(__file__).parents[4] / "examples/verify_audit.py"

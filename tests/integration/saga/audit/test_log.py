@@ -7,15 +7,11 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from countermand.saga.audit.chain import sha256
-from countermand.saga.audit.database import SaltTables, open_database
-from countermand.saga.audit.errors import AuditError
-from countermand.saga.audit.heads import read_heads
+from countermand.saga.audit.chain import range_hash, sha256
+from countermand.saga.audit.database import SaltTables, open_database, read_log
 from countermand.saga.audit.keys import create_development_key, load_signer
-from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog
-from countermand.saga.audit.merkle import range_hash
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog, Salts, read_heads
+from countermand.saga.model.errors import AuditError
 from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency
 from tests.support.audit.trails import Trail, done_by_hand, order
 from tests.support.servers.redis_servers import free_port

@@ -2,7 +2,8 @@
 
 import pytest
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
+from countermand.saga import CauseKind
 from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
 from tests.support.sagas.scripted_saga import UndoTo
 

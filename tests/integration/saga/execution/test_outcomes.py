@@ -2,7 +2,8 @@
 
 import pytest
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
+from countermand.saga import CauseKind
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import Outcome
 from tests.support.providers.faulty_tools import CallFault

@@ -9,21 +9,9 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import (
-    Agent,
-    CauseKind,
-    Pending,
-    PendingStep,
-    PlannedSaga,
-    PlannedStep,
-    SagaReport,
-    SagaState,
-    StepContext,
-    Team,
-    Toolset,
-    compensable,
-)
+from countermand import Agent, Pending, PlannedStep, SagaReport, SagaState, StepContext, Team, Toolset, compensable
 from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
+from countermand.saga import CauseKind, PendingStep, PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga

@@ -12,7 +12,7 @@ from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner

@@ -2,11 +2,10 @@
 
 from countermand import Policy
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import Frozen
-from countermand.saga.policy.simulated_values import simulated_result
+from countermand.saga.policy.calls import simulated_result
 from order_desk.teams import FOUR_AGENTS
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import TEXT

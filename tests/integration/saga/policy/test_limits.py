@@ -9,9 +9,9 @@ import pytest
 from countermand import Limits, Policy, SagaState
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
-from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.ids import LIMITS, RECOVER
+from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.types import JsonObject, Outcome
-from countermand.saga.model.workflow_ids import LIMITS, RECOVER
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.daily_limits import (
     LimitsInput,

@@ -3,24 +3,14 @@
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand import (
-    CauseKind,
-    JsonObject,
-    Limit,
-    Limits,
-    Plan,
-    PlannedSaga,
-    PlannedStep,
-    Policy,
-    SagaOptions,
-    SagaReport,
-    SagaState,
-)
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand import Limit, Limits, Plan, PlannedStep, Policy, SagaReport, SagaState
+from countermand.saga import CauseKind, PlannedSaga, SagaOptions
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.waiting import until
+from countermand.tools import JsonObject
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.providers.bank import DECLINED, UNANSWERED, booked, principals
 from tests.support.sagas.approvals import wait_for_approvals

@@ -13,14 +13,14 @@ from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
+from countermand.saga.audit.checks import FindingKind
 from countermand.saga.audit.database import LogTables
 from countermand.saga.audit.entries import RevokeEntry
-from countermand.saga.audit.errors import AuditError
-from countermand.saga.audit.findings import FindingKind
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search

@@ -16,8 +16,8 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.saga.history.ledgers import all_steps
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.history.runs import all_steps
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import Lost, UndoSaga, UndoSagaInput
 from countermand.testing.env import SagaEnv

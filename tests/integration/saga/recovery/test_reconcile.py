@@ -1,13 +1,13 @@
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaState
+from countermand import Plan, PlannedStep, SagaState
+from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
-from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile
+from countermand.saga.model.ids import RECOVER, RESIDUALS
+from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile, repair
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga

@@ -4,11 +4,12 @@ from datetime import timedelta
 import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
-from countermand import PlannedSaga, SagaReport, SagaState
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand import SagaReport, SagaState
+from countermand.saga import PlannedSaga
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv

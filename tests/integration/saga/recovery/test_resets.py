@@ -14,9 +14,10 @@ from temporalio.client import (
 )
 from typing_extensions import override
 
-from countermand import PlannedSaga, SagaReport, SagaState, ToolRefused
-from countermand.saga.model.serving import tools_of
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand import SagaReport, SagaState, ToolRefused
+from countermand.saga import PlannedSaga
+from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.waiting import until

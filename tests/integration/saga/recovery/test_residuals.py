@@ -6,17 +6,18 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
-from countermand import Plan, PlannedSaga, SagaReport, SagaState
+from countermand import Plan, SagaReport, SagaState
 from countermand.runtime.worker import build_worker
+from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
+from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import Compensation
-from countermand.saga.model.workflow_ids import RESIDUALS
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.waiting import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest

@@ -9,24 +9,22 @@ from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
 from countermand.agents.conversation.client import SessionClosed
-from countermand.agents.swarm.batch_store import split_into_pages, store_pages
 from countermand.agents.swarm.client import SwarmConflict, start
-from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.team.packs import pack_of
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import Compensation
-from countermand.saga.recovery.late_results import reopen_step
+from countermand.saga.recovery.completions import reopen_step
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.reconcile import FindingKind, reconcile
-from countermand.saga.recovery.repair import repair
+from countermand.saga.recovery.reconcile import FindingKind, reconcile, repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
 from countermand.saga.recovery.revoke import NotRevocable, revoke
 from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import Revoked, UndoSagaInput, start_undo
 from countermand.testing.waiting import until
 from order_desk.client import providers_at

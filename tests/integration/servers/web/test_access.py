@@ -10,12 +10,13 @@ from pydantic import JsonValue
 from starlette.routing import Route
 from temporalio.client import Client
 
-from countermand import Plan, PlannedSaga, PlannedStep, Policy, Principal
+from countermand import Plan, PlannedStep, Policy, Principal
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.saga import PlannedSaga
 from countermand.saga.model.types import JsonObject
 from countermand.saga.planned import execute_plan
 from countermand.servers.access.mcp import http_config

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import httpx2
 
-from countermand import JsonObject, Policy
+from countermand import Policy
+from countermand.tools import JsonObject
 from tests.support.servers.web_servers import with_policy
 from tests.support.servers.web_shop import Shop
 

@@ -9,17 +9,16 @@ import pytest
 from countermand import Principal, SagaState
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.swarm.batch_store import load_lines
-from countermand.agents.swarm.status import handle_of
+from countermand.agents.swarm.lines import load_lines
+from countermand.agents.swarm.report import handle_of
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import Erased, NotErased, forget
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
-from countermand.saga.audit.log import LOG_FILE, SALTS_FILE
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, Salts
 from countermand.saga.audit.verify import verify
-from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.pending import Completion
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.completions import complete

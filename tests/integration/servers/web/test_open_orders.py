@@ -7,16 +7,16 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from countermand import JsonObject, Policy, Principal, SagaState
+from countermand import Policy, Principal, SagaState
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget
-from countermand.saga.audit.log import SALTS_FILE
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import SALTS_FILE, Salts
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
+from countermand.tools import JsonObject
 from tests.support.models.travel import PACK, TRAVEL
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
 """The golden sagas of an application, with an audit log. Each function returns the ids of the workflows to record."""
 
@@ -15,7 +16,6 @@ from countermand import (
     Countermand,
     KeepOpenMiddleware,
     Plan,
-    PlannedSaga,
     PlannedStep,
     SagaReport,
     SagaRolledBack,
@@ -24,8 +24,9 @@ from countermand import (
     compensable,
 )
 from countermand.operations import Completion, complete
-from countermand.runtime.approver import options_of
-from countermand.saga.locks.workflow import shard_of
+from countermand.runtime.client import options_of
+from countermand.saga import PlannedSaga
+from countermand.saga.locks.service import shard_of
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient

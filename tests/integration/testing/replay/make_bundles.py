@@ -9,12 +9,13 @@ from tempfile import TemporaryDirectory
 
 from temporalio.client import Client
 
-from countermand import Countermand, Plan, PlannedSaga, PlannedStep
-from countermand.agents.turn.request import TurnInput
+from countermand import Countermand, Plan, PlannedStep
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
+from countermand.saga import PlannedSaga
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.revoke import revoke
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing import servers
 from countermand.testing.replay.bundle import Bundle, record, save

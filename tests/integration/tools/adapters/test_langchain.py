@@ -7,19 +7,11 @@ from langchain_core.tools import ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import (
-    Plan,
-    PlannedSaga,
-    PlannedStep,
-    SagaState,
-    ToolDeclarationError,
-    Trust,
-    compensable,
-    irreversible,
-    read_only,
-)
+from countermand import Plan, PlannedStep, SagaState, Trust, compensable, irreversible, read_only
+from countermand.saga import PlannedSaga
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
+from countermand.tools import ToolDeclarationError
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.mcp.shop import Shop
 from tests.support.served_tools import served

@@ -1,3 +1,4 @@
+# LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Tools of real MCP servers, loaded by ``langchain.mcp``: run and undone in plans, teams and wrapped graphs."""
 
@@ -24,8 +25,6 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     SagaState,
-    SagaTool,
-    ToolDeclarationError,
     compensable,
     read_only,
 )
@@ -33,6 +32,7 @@ from countermand.agents.team.definition import Agent, Team
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel
+from countermand.tools import SagaTool, ToolDeclarationError
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.mcp.shop import Shop, load_tools, open_shop

@@ -10,12 +10,13 @@ from langchain_core.tools import BaseTool, StructuredTool
 from pydantic import BaseModel, JsonValue, field_validator
 from temporalio.client import Client
 
-from countermand import CauseKind, SagaState, compensable
+from countermand import SagaState, compensable
 from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga import CauseKind
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.decorator import read_only

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from countermand import ToolRefused
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script

@@ -13,8 +13,8 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.tools.providers.aws.connection import AwsAccount
 from countermand.tools.providers.aws.connection import use_account as use_aws
-from countermand.tools.providers.mail.smtp import MailAccount
-from countermand.tools.providers.mail.smtp import use_account as use_mail
+from countermand.tools.providers.mail.tools import MailAccount
+from countermand.tools.providers.mail.tools import use_account as use_mail
 from countermand.tools.providers.stripe.connection import StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_stripe
 from order_desk import simulated_accounts as simulated

@@ -2,8 +2,7 @@
 
 import pytest
 
-from countermand.tools.sandbox.job import SandboxFailed
-from countermand.tools.sandbox.process import read_report
+from countermand.tools.sandbox.job import SandboxFailed, read_report
 
 
 async def test_a_sandbox_that_cannot_start_is_named() -> None:

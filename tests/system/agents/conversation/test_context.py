@@ -9,11 +9,11 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.agents.context.history import MAX_CONVERSATION_BYTES
-from countermand.agents.context.step_feed import STEP, TEXT
+from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
+from countermand.agents.context.session_cache import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand.agents.context.history import MAX_CONVERSATION_BYTES
+from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
 from countermand.agents.conversation.client import SessionBusy
 from countermand.agents.conversation.state import SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession

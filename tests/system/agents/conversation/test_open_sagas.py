@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Ending, Team
+from countermand import Team
+from countermand.agents import Ending
 from countermand.agents.conversation.client import TurnLost
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.testing.env import SagaEnv

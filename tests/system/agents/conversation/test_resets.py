@@ -4,10 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
 from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import GraphTurn
+from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv

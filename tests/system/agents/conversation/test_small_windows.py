@@ -14,7 +14,8 @@ from pydantic import BaseModel, Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Pack, SagaState, StepContext, read_only
+from countermand import SagaState, StepContext, read_only
+from countermand.agents import Pack
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER

@@ -10,10 +10,10 @@ from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel
 
 from countermand import SagaState
+from countermand.agents.models.answers import Finish, finish_of
 from countermand.agents.models.cassette import Cassette, CassetteMiss, CassetteModel, cassette_at
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model, model_grants_in
-from countermand.agents.models.finish_reasons import Finish, finish_of
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep

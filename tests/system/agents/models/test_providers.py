@@ -7,15 +7,16 @@ from pathlib import Path
 import pytest
 from langchain_core.messages import AIMessageChunk, HumanMessage
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
+from countermand.agents.models.answers import normalize_answer
 from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
-from countermand.agents.models.normalize import normalize_answer
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.team.builtin_tools import tool_schemas
+from countermand.agents.team.definition import tool_schemas
+from countermand.saga import CauseKind
 from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.pack import DEMO
 from order_desk.teams import ORDER_TEAM
@@ -65,11 +66,11 @@ async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_answer_is_streamed_with_its_calls_and_its_usage(provider: Provider, kind: str) -> None:
     answer = await streamed(model_at(kind, provider))
-    thought = normalize_answer(answer)
+    normalized = normalize_answer(answer)
 
-    (call,) = thought.message.tool_calls
+    (call,) = normalized.message.tool_calls
     assert (call["name"], call["args"]["hostname"]) == ("quote_order", "ada.example.dev")
-    assert (thought.invalid, usage_of(answer, kind, None)) == (
+    assert (normalized.invalid, usage_of(answer, kind, None)) == (
         {},
         Usage(requests=1, input_tokens=50, output_tokens=10),
     )
@@ -84,11 +85,11 @@ async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
     answers = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=args),))
     async with serve_provider(ScriptedModel(steps=(answers,))) as served:
         use_provider(served, monkeypatch)
-        thought = normalize_answer(await streamed(model_at(kind, served)))
+        normalized = normalize_answer(await streamed(model_at(kind, served)))
 
-    (call,) = thought.message.tool_calls
+    (call,) = normalized.message.tool_calls
     assert (call["name"], call["args"]) == ("quote_order", {})
-    assert list(thought.invalid) == [call["id"]]
+    assert list(normalized.invalid) == [call["id"]]
 
 
 async def test_temporary_errors_are_retried_but_not_by_the_client(saga_env: DemoEnv, provider: Provider) -> None:

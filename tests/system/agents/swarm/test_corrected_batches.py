@@ -9,10 +9,9 @@ from dataclasses import dataclass
 import pytest
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.client import AlreadyPlaced, SwarmConflict
-from countermand.agents.swarm.duplicates import find_duplicates
-from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending

@@ -14,18 +14,15 @@ from typing_extensions import override
 from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import MAX_LINES
-from countermand.agents.swarm.batch_pages import BatchRef, PageRef
-from countermand.agents.swarm.batch_store import split_into_pages, store_pages
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict, SwarmUnresponsive
-from countermand.agents.swarm.ended_attempts import EndedAttempt, EndedAttempts
-from countermand.agents.swarm.line import Line, saga_id
-from countermand.agents.swarm.state import MAX_ATTEMPTS, StopAfter, SwarmState, SwarmStatus
+from countermand.agents.swarm.lines import BatchRef, Line, PageRef, saga_id, split_into_pages, store_pages
+from countermand.agents.swarm.state import MAX_ATTEMPTS, EndedAttempt, EndedAttempts, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.workflow_ids import SWARM
+from countermand.saga.model.ids import SWARM
 from countermand.testing.waiting import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest

@@ -10,11 +10,12 @@ from decimal import Decimal
 
 import pytest
 
-from countermand import CauseKind, Policy, SagaState
+from countermand import Policy, SagaState
 from countermand.agents.team.definition import Team
-from countermand.saga.model.money import Money
+from countermand.saga import CauseKind
+from countermand.saga.model.policy import Money
+from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.policy.model_budgets import Budget, ModelBudgets, Used
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM

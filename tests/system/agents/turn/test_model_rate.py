@@ -10,10 +10,10 @@ from pydantic import Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Agent, CountermandPlugin, Pack, Team
-from countermand.agents.models.offline import OfflineModel
-from countermand.cache.connection import Connection
-from countermand.cache.rate import SharedRate
+from countermand import Agent, CountermandPlugin, Team
+from countermand.agents import Pack
+from countermand.agents.models.scripted import OfflineModel
+from countermand.cache.connection import Connection, SharedRate
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program

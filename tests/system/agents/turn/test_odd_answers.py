@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 from langchain_core.messages import HumanMessage, ToolMessage
 from pydantic import JsonValue
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
+from countermand.saga import CauseKind
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls

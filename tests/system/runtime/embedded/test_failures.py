@@ -12,10 +12,9 @@ import pytest
 
 import countermand
 import order_desk
-from countermand._extras import install_command
+from countermand._imports import install_command
 from countermand.runtime.embedded.connect import wait_until_stopped
-from countermand.runtime.embedded.endpoints import SupervisorReply
-from countermand.runtime.embedded.state_folder import supervisor_pid
+from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
 from countermand.testing.waiting import until
 from tests.support.commands import Commands, Running, alive
 

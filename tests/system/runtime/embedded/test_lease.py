@@ -11,7 +11,7 @@ import pytest
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import wait_until_stopped
-from countermand.runtime.embedded.state_folder import socket_path, supervisor_pid
+from countermand.runtime.embedded.endpoints import socket_path, supervisor_pid
 from countermand.settings import Settings
 from tests.support.commands import Commands, Running
 

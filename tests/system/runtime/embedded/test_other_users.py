@@ -11,8 +11,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError
 
-from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.state_folder import make_folder
+from countermand.runtime.embedded.endpoints import EmbeddedError, make_folder
 from tests.support.commands import Commands, Running
 
 

@@ -16,8 +16,7 @@ from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client
 
-from countermand.runtime.embedded.endpoints import SupervisorReply
-from countermand.runtime.embedded.state_folder import supervisor_pid
+from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
 from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running, alive

@@ -10,11 +10,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from countermand.saga.audit.heads import read_heads
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLog
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLog, Salts, read_heads
 from countermand.saga.audit.verify import verify
 from tests.support.audit.trails import done_by_hand, order
 from tests.support.servers.postgres import dsn, serve_postgresql

@@ -17,9 +17,7 @@ from countermand import (
     Frozen,
     Pending,
     Plan,
-    PlannedSaga,
     PlannedStep,
-    SagaOptions,
     SagaState,
     StepContext,
     ToolRefused,
@@ -33,10 +31,10 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.team.definition import Agent, Team
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga.execution.alerts import SLOW
-from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.recovery.backlog import read_backlog
+from countermand.saga import PlannedSaga, SagaOptions
+from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
 from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.stuck import read_backlog
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until

@@ -5,7 +5,8 @@ from datetime import timedelta
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaReport, SagaState
+from countermand import Plan, PlannedStep, SagaReport, SagaState
+from countermand.saga import PlannedSaga
 from countermand.saga.model.reports import Compensation
 from tests.support.providers.row_tools import DROPPED, Keep
 

@@ -6,8 +6,9 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import JsonObject, Limit, Limits, Money, Policy
+from countermand import Limit, Limits, Money, Policy
 from countermand.saga.policy.approvals import NotApprovable
+from countermand.tools import JsonObject
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.providers.bank import booked
 from tests.support.sagas.approvals import wait_for_approvals

@@ -6,10 +6,11 @@ from collections.abc import Callable
 import pytest
 from langchain_core.messages import ToolMessage
 
-from countermand import CauseKind, SagaState
+from countermand import SagaState
 from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.messages import TurnResult
+from countermand.saga import CauseKind
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls

@@ -10,14 +10,15 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaReport, SagaState
+from countermand import Plan, PlannedStep, SagaReport, SagaState
+from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.types import Outcome
-from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
+from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv

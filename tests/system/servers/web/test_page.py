@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from axe_playwright_python.async_playwright import Axe  # pyright: ignore[reportMissingTypeStubs]
+from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, FilePayload, Page, Route, expect
 from pydantic import BaseModel
 from redis.asyncio import Redis
@@ -15,7 +15,7 @@ from temporalio.client import WorkflowExecution
 
 from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM

@@ -12,7 +12,7 @@ from playwright.async_api import Browser, Page, expect
 from countermand import Policy
 from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.quotas import Quotas
+from countermand.servers.access.users import Quotas
 from countermand.settings import Settings
 from tests.support.servers.oidc_provider import oidc_provider
 from tests.support.servers.web_servers import DEADLINE, ORDER, Served, with_policy

@@ -7,8 +7,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from countermand import CauseKind, SagaState, StepContext, Toolset, Undone
+from countermand import SagaState, StepContext, Toolset, Undone
 from countermand.agents.team.packs import Pack
+from countermand.saga import CauseKind
 from countermand.saga.model.errors import ToolMissing
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record, save
 from countermand.testing.replay.check import check

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.operations import Choice, Decision, decide
-from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.policy import Limit, Money
 from countermand.testing import Fault, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name

@@ -15,9 +15,8 @@ from temporalio.client import Client, WorkflowFailureError
 from countermand import PlannedStep, SagaReport, SagaState
 from countermand.operations import settled
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.history.ledgers import all_steps, describe_workflow
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE, if_found
+from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.recovery.recover import recover
 from countermand.testing import SagaEnv, until
 from tests.support.commands import Commands, Process

@@ -2,21 +2,19 @@ import pytest
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall
 from pydantic import BaseModel
 
-from countermand.agents.context.history import (
-    MAX_CONVERSATION_BYTES,
-    drop_oldest_turns,
-    find_instructions,
-    instruction_messages,
-    with_instruction_digests,
-)
 from countermand.agents.context.messages import (
+    MAX_CONVERSATION_BYTES,
     MAX_RESULT,
     Messages,
     Notice,
     as_json,
     as_notice,
+    drop_oldest_turns,
+    find_instructions,
     from_json,
+    instruction_messages,
     result_message,
+    with_instruction_digests,
 )
 from countermand.agents.team.definition import REMINDER
 from order_desk.teams import FOUR_AGENTS

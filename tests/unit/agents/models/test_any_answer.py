@@ -22,8 +22,7 @@ from countermand.agents.context.messages import (
     refusal_message,
     refuse_open_calls,
 )
-from countermand.agents.models.finish_reasons import Finish
-from countermand.agents.models.normalize import Thought, normalize_answer
+from countermand.agents.models.answers import Finish, ModelAnswer, normalize_answer
 from countermand.cache.values import Context
 from tests.support.models.provider_rules import complaints
 
@@ -95,12 +94,12 @@ def conversations(draw: st.DrawFn) -> list[AnyMessage]:
     for _ in range(draw(st.integers(1, 3))):
         turn: list[AnyMessage] = [HumanMessage(draw(st.sampled_from(["An order", " "])))]
         for _ in range(draw(st.integers(0, 3))):
-            thought = _thought(draw(answers()), provider_messages([*said, *turn]))
-            turn.append(thought.message)
-            if not thought.message.tool_calls or draw(st.booleans()):
+            normalized = _normalized(draw(answers()), provider_messages([*said, *turn]))
+            turn.append(normalized.message)
+            if not normalized.message.tool_calls or draw(st.booleans()):
                 break
             turn += [
-                refusal_message(call, draw(st.sampled_from(["", "not run"]))) for call in thought.message.tool_calls
+                refusal_message(call, draw(st.sampled_from(["", "not run"]))) for call in normalized.message.tool_calls
             ]
         if not isinstance(turn[-1], AIMessage) or turn[-1].tool_calls or draw(st.booleans()):
             turn = [
@@ -111,12 +110,12 @@ def conversations(draw: st.DrawFn) -> list[AnyMessage]:
     return [*said, HumanMessage("And now?")]
 
 
-def _thought(answer: AIMessage, prompt: Sequence[AnyMessage]) -> Thought:
+def _normalized(answer: AIMessage, prompt: Sequence[AnyMessage]) -> ModelAnswer:
     """The answer after a round trip through a payload."""
-    thought = normalize_answer(answer, used=call_ids(prompt))
-    payloads = pydantic_data_converter.payload_converter.to_payloads([thought])
-    (read,) = pydantic_data_converter.payload_converter.from_payloads(payloads, [Thought])
-    assert isinstance(read, Thought)
+    normalized = normalize_answer(answer, used=call_ids(prompt))
+    payloads = pydantic_data_converter.payload_converter.to_payloads([normalized])
+    (read,) = pydantic_data_converter.payload_converter.from_payloads(payloads, [ModelAnswer])
+    assert isinstance(read, ModelAnswer)
     return read
 
 
@@ -132,15 +131,15 @@ def test_the_next_request_is_valid_for_every_provider(said: list[AnyMessage]) ->
 
 @given(answers())
 def test_a_changed_call_is_never_run(answer: AIMessage) -> None:
-    thought = normalize_answer(answer)
+    normalized = normalize_answer(answer)
 
-    refused = thought.invalid
+    refused = normalized.invalid
     made = [(call["name"], call["args"]) for call in answer.tool_calls]
-    for call in thought.message.tool_calls:
+    for call in normalized.message.tool_calls:
         assert call["id"] in refused or (call["name"], call["args"]) in made
-    if thought.finish is not Finish.COMPLETE:
-        assert {call["id"] for call in thought.message.tool_calls} == refused.keys()
-    assert thought.message.text.strip() or thought.message.tool_calls
+    if normalized.finish is not Finish.COMPLETE:
+        assert {call["id"] for call in normalized.message.tool_calls} == refused.keys()
+    assert normalized.message.text.strip() or normalized.message.tool_calls
 
 
 @pytest.mark.parametrize(
@@ -172,9 +171,9 @@ def test_why_an_answer_ended_is_read_from_what_its_provider_says(metadata: dict[
 
 @pytest.mark.parametrize("text", ["", " \n"])
 def test_an_answer_without_text_and_calls_is_empty(text: str) -> None:
-    thought = normalize_answer(AIMessage(text))
+    normalized = normalize_answer(AIMessage(text))
 
-    assert (thought.finish, thought.message.text) == (Finish.EMPTY, "The model gave no answer.")
+    assert (normalized.finish, normalized.message.text) == (Finish.EMPTY, "The model gave no answer.")
 
 
 @settings(max_examples=20)
@@ -183,7 +182,7 @@ def test_ids_that_a_server_numbers_per_message_are_made_unique(numbers: list[int
     said: list[AnyMessage] = []
     for number in numbers:
         call = ToolCall(name="quote_order", args={}, id=f"call_{number}", type="tool_call")
-        said.append(_thought(AIMessage("", tool_calls=[call]), said).message)
+        said.append(_normalized(AIMessage("", tool_calls=[call]), said).message)
 
     assert len(call_ids(said)) == len(numbers)
     assert all(len(one) <= 40 for one in call_ids(said))

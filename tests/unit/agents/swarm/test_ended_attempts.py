@@ -4,8 +4,14 @@ import random
 
 from pydantic import BaseModel
 
-from countermand.agents.swarm.ended_attempts import LISTED, EndedAttempt, EndedAttempts, EndedField
-from countermand.agents.swarm.state import MAX_ATTEMPTS, MAX_CONCURRENCY
+from countermand.agents.swarm.state import (
+    LISTED,
+    MAX_ATTEMPTS,
+    MAX_CONCURRENCY,
+    EndedAttempt,
+    EndedAttempts,
+    EndedField,
+)
 from countermand.agents.turn.ending import Ending
 
 MAX_PAYLOAD = 2_000_000

@@ -6,8 +6,8 @@ import pytest
 
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
-from countermand.saga.recovery.backlog import Backlog
-from countermand.saga.recovery.janitor_schedule import JanitorHealth
+from countermand.saga.recovery.janitor import JanitorHealth
+from countermand.saga.recovery.stuck import Backlog
 
 TEMPORAL = TemporalFacts(
     host="temporal.example:7233",

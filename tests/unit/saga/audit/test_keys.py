@@ -8,7 +8,6 @@ from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_pri
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import (
     KEY_FILE,
     KEY_VARIABLE,
@@ -20,6 +19,7 @@ from countermand.saga.audit.keys import (
     read_keyring,
     trust,
 )
+from countermand.saga.model.errors import AuditError
 
 
 def pem(key: Ed25519PrivateKey) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga.audit.merkle import EMPTY_ROOT, Tree, inclusion_ranges, leaf_hash, range_hash
+from countermand.saga.audit.chain import EMPTY_ROOT, Tree, inclusion_ranges, leaf_hash, range_hash
 from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency, verify_inclusion
 
 LEAVES = ["", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"]

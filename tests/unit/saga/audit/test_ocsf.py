@@ -4,13 +4,13 @@ import json
 from typing import cast
 
 import jsonschema_rs
-from ocsf_json_schema import (  # pyright: ignore[reportMissingTypeStubs]
+from ocsf_json_schema import (
     OcsfJsonSchemaEmbedded,
     get_ocsf_schema,  # pyright: ignore[reportUnknownVariableType]
 )
 
-from countermand.saga.audit.ocsf import VERSION, export_ocsf
-from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.database import read_log
+from countermand.saga.audit.export import VERSION, export_ocsf
 from countermand.saga.model.types import JsonObject
 from tests.support.audit.trails import Trail
 

@@ -8,11 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
+from countermand.saga.audit.checks import read_entries
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry, RevokeEntry, StepEntry, digest, proves
-from countermand.saga.audit.leaf_checks import read_entries
-from countermand.saga.audit.log import SALTS_FILE
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.log import SALTS_FILE, Salts
 from tests.support.audit.trails import NOON, Trail, order
 
 CARD = "tok_4242424242424242"

@@ -7,14 +7,13 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from temporalio.exceptions import ApplicationError
 
+from countermand.saga.audit.checks import FindingKind
+from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import RestoreEntry, SagaEntries
-from countermand.saga.audit.findings import FindingKind
-from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEY_FILE, KEYRING_FILE, create_development_key
-from countermand.saga.audit.log import HEADS_FILE, AuditLog
-from countermand.saga.audit.reader import read_log
-from countermand.saga.audit.restores import RESTORES, unexplained_heads
-from countermand.saga.records.append_activity import AuditWriter
+from countermand.saga.audit.log import HEADS_FILE, AuditLog, read_heads
+from countermand.saga.audit.verify import RESTORES, unexplained_heads
+from countermand.saga.records.store import AuditWriter
 from tests.support.audit.trails import Trail, order
 
 

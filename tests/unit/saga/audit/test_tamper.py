@@ -9,12 +9,10 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from countermand.saga.audit.chain import Receipt, canonical_json, sign_receipt
-from countermand.saga.audit.findings import Finding, FindingKind
-from countermand.saga.audit.heads import publish_head, read_heads
+from countermand.saga.audit.chain import Receipt, Tree, canonical_json, leaf_hash, sign_receipt
+from countermand.saga.audit.checks import Finding, FindingKind
 from countermand.saga.audit.keys import KEYRING_FILE, LocalSigner, create_development_key, load_signer, read_keyring
-from countermand.saga.audit.log import HEADS_FILE
-from countermand.saga.audit.merkle import Tree, leaf_hash
+from countermand.saga.audit.log import HEADS_FILE, publish_head, read_heads
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.model.reports import SagaState
 from tests.support.audit.trails import Trail, order

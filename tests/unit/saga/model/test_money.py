@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from countermand import Pack, Toolset
+from countermand import Toolset
+from countermand.agents import Pack
 from countermand.saga.model.errors import ToolDeclarationError
 from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 from tests.support.providers.account_tools import CHARGES

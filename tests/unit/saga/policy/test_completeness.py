@@ -5,7 +5,7 @@ import pytest
 from countermand import Policy, StepContext
 from countermand.saga.execution.step import Step
 from countermand.saga.model.tool import Declared
-from countermand.saga.policy.completeness import irreversible_steps_if_whole
+from countermand.saga.policy.limits import irreversible_steps_if_whole
 from order_desk.dns import register_domain_route as route
 from order_desk.inventory import reserve_stock as reserve
 from order_desk.mail import send_confirmation as mail

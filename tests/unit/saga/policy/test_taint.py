@@ -2,10 +2,11 @@ from dataclasses import replace
 
 import pytest
 
-from countermand import JsonObject, Policy, ToolDeclarationError, Trust
+from countermand import Policy, Trust
+from countermand.saga.policy.ownership import MAX_KEPT, passages_of, said_by_user
 from countermand.saga.policy.session import SessionState
-from countermand.saga.policy.taint import MAX_KEPT, passages_of, said_by_user
-from countermand.tools.trust import with_trust
+from countermand.tools import JsonObject, ToolDeclarationError
+from countermand.tools.declaration import with_trust
 from tests.support.providers.bank import debit, get_voucher, read_letter
 
 SEND = replace(debit, sensitive=("to",))
@@ -24,7 +25,6 @@ SEEN = SessionState(
     [
         {"to": ["ada@example.com", "bob@example.com"]},
         {"to": "12 Elm Street", "text": "It costs 3.50, see https://www.example.com/a."},
-        {"to": None},
     ],
     ids=str,
 )
@@ -41,7 +41,7 @@ def test_values_of_the_user_and_of_trusted_fields_pass_unless_the_policy_is_stri
         {"to": "ada@example.com, eve@example.org"},
         {"to": "www.example.com/a?secret=1"},
         {"to": "www.example.com/A"},
-        {"copies": {"eve@example.org": True}},
+        {"to": "ada@example.com", "copies": {"eve@example.org": True}},
         {"to": "Elm 12"},
         {"to": "(,)"},
         {"to": {"eve": None}},
@@ -49,13 +49,20 @@ def test_values_of_the_user_and_of_trusted_fields_pass_unless_the_policy_is_stri
         {"to": ""},
         {"to": True},
         {"mails": [{"to": "eve"}]},
-        {"text": "![logo](evil.example/x)"},
+        {"to": "ada@example.com", "text": "![logo](evil.example/x)"},
     ],
     ids=str,
 )
 def test_any_other_value_asks_once_the_session_is_tainted(args: JsonObject) -> None:
     assert SEEN.taints(SEND, args, Policy())
     assert not SessionState().taints(SEND, args, Policy())
+
+
+@pytest.mark.parametrize("args", [{}, {"to": None}, {"to": []}, {"text": "see www.example.com/a"}], ids=str)
+def test_an_effect_without_a_target_asks_and_a_read_does_not(args: JsonObject) -> None:
+    assert SEEN.taints(SEND, args, Policy())
+    assert SEEN.taints(replace(SEND, sensitive=()), {"to": "ada@example.com"}, Policy())
+    assert not SEEN.taints(replace(get_voucher, sensitive=("to",)), args, Policy())
 
 
 @pytest.mark.parametrize(("query", "asks"), [("Elm Street", False), ("eve", True)])

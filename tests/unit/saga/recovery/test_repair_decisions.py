@@ -6,8 +6,7 @@ from countermand import SagaState
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import Outcome, StepContext
-from countermand.saga.recovery.reconcile import Finding, FindingKind
-from countermand.saga.recovery.repair import RepairAction, decide_repair, residuals_of
+from countermand.saga.recovery.reconcile import Finding, FindingKind, RepairAction, decide_repair, residuals_of
 from countermand.saga.recovery.sagas import RecordedSaga
 
 UNDONE = datetime(2026, 11, 1, tzinfo=UTC)
@@ -74,7 +73,7 @@ def test_a_late_failure_is_undone_again_under_a_new_key() -> None:
     (step,) = residuals.steps
     assert (step.args, step.outcome) == ({"card_token": "tok_recorded"}, Outcome.DONE)
     assert (step.compensation, step.failed_undo) == (Compensation.NONE, UNDONE)
-    assert residuals.mended is SagaState.COMPENSATED
+    assert residuals.final_state is SagaState.COMPENSATED
 
 
 def test_a_refused_call_whose_effect_is_listed_counts_as_unknown() -> None:
@@ -84,7 +83,7 @@ def test_a_refused_call_whose_effect_is_listed_counts_as_unknown() -> None:
 
     (step,) = residuals.steps
     assert (step.outcome, step.failed_undo) == (Outcome.UNKNOWN, None)
-    assert residuals.mended is SagaState.COMMITTED
+    assert residuals.final_state is SagaState.COMMITTED
 
 
 @pytest.mark.parametrize("recorded", [None, saga(SagaState.COMMITTED, Outcome.DONE)], ids=["saga", "step"])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from countermand.servers.web.markdown import as_elements
+from countermand.servers.web.views import as_elements
 
 
 def test_lists_and_emphasis_become_elements() -> None:

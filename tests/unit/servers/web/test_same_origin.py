@@ -4,7 +4,7 @@ import httpx2
 import pytest
 from starlette.responses import PlainTextResponse
 
-from countermand.servers.web.same_origin import SameOrigin
+from countermand.servers.web.sign_in import SameOrigin
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,9 @@ import pytest
 from langchain_core.tools import StructuredTool
 from pydantic import BaseModel, RootModel, ValidationError
 
-from countermand import ToolDeclarationError, read_only
+from countermand import read_only
 from countermand.saga.model.types import JsonObject
+from countermand.tools import ToolDeclarationError
 from countermand.tools.langchain import json_schema as schemas
 
 TEXT: JsonObject = {"type": "string"}

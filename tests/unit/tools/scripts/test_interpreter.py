@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga.model.scripts import AnsweredCall, HostCall, ScriptProgress
+from countermand.saga.model.activity_inputs import AnsweredCall, HostCall, ScriptProgress
 from countermand.tools.scripts.interpreter import run_to_next_call
 
 

@@ -5,7 +5,7 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.messages import ToolCall as ModelCall
 from typing_extensions import override
 
-from countermand import ModelUnavailable
+from countermand.agents import ModelUnavailable
 from countermand.testing import OfflineModel
 from order_desk.stub.desk import read_conversation
 from order_desk.stub.personas import PERSONAS

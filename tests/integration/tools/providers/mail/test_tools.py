@@ -5,8 +5,7 @@ import pytest
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Outcome
-from countermand.tools.providers.mail.smtp import MailAccount
-from countermand.tools.providers.mail.tools import SendMail, send_mail
+from countermand.tools.providers.mail.tools import MailAccount, SendMail, send_mail
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.providers.tool_calls import a_call, again

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.money import Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing.waiting import until
 from countermand.tools.providers.stripe.tools import (

@@ -1,0 +1,15 @@
+from countermand.agents.context.messages import Compaction as Compaction
+from countermand.agents.graphs.builtin_tools import plan_script_tool as plan_script_tool
+from countermand.agents.graphs.builtin_tools import run_script as run_script
+from countermand.agents.graphs.builtin_tools import undo_to as undo_to
+from countermand.agents.graphs.summaries import LedgerSummaryMiddleware as LedgerSummaryMiddleware
+from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
+from countermand.agents.models.prices import ModelPrice as ModelPrice
+from countermand.agents.swarm.report import LineReport as LineReport
+from countermand.agents.team.definition import ChatModel as ChatModel
+from countermand.agents.team.definition import ServedGraph as ServedGraph
+from countermand.agents.team.packs import BatchRecord as BatchRecord
+from countermand.agents.team.packs import Pack as Pack
+from countermand.agents.turn.ending import Ending as Ending
+from countermand.agents.turn.messages import ThreadState as ThreadState
+from countermand.agents.turn.messages import TurnResult as TurnResult

@@ -1,0 +1,472 @@
+"""Which call is a repeat of which, and whether a run has accounted for all its calls.
+
+A call's position is its task's place in the run: graph, superstep and path, for each level of subgraphs. It does not
+depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
+
+When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
+them. So are those of code that has failed. A call with the same tool and arguments claims a released one, and gets its
+result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
+"""
+
+import json
+import threading
+import uuid
+from collections.abc import Collection, Generator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from math import inf
+from typing import NamedTuple, Self, cast
+
+from pydantic import BaseModel, Field, JsonValue
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import JsonObject, Text
+
+DETACHED = "~"
+"""Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
+
+CALLED = "task"
+"""The name of the level of a ``@task``, which has no graph of its own."""
+
+HANDLER = "!"
+"""Begins the path of a node's error handler, which runs after that node within the same superstep."""
+
+
+class Level(NamedTuple):
+    """A task within one graph."""
+
+    graph: str
+    step: int
+    path: str
+
+
+Position = tuple[Level, ...]
+
+
+class Entry(BaseModel):
+    """One call in the memo.
+
+    Attributes:
+        args: The digest of its arguments; empty if they were invalid.
+        made: When it was last made, by the clock that dates the run's checkpoints.
+        call_id: The model's id for it, which only connects it with its message.
+        shown: The call with its arguments, for a model or a person.
+        values: A digest of each argument.
+        may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
+        after: The refused calls of its tool to which it can be a reaction.
+        interrupts: How many answers the tool's own code has used.
+        pivots: It is irreversible, and not queued.
+        superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
+        excused: Its refusal is left to the agent or block that made it.
+        committed_in: The earlier saga that has committed it, if the run is replayed.
+        undone_by: The identity of the ``undo_to`` that has undone it.
+        questions: Its requests for approval, by their place among those of its task.
+        answered: Whether the last of these has an answer.
+    """
+
+    identity: str
+    position: Position
+    tool: str
+    args: str
+    made: datetime
+    call_id: str | None = None
+    shown: str = ""
+    values: dict[str, str] = {}
+    may_differ: frozenset[str] | None = None
+    after: tuple[str, ...] = ()
+    interrupts: int = 0
+    pivots: bool = False
+    done: bool = False
+    released: bool = False
+    superseded: bool = False
+    excused: bool = False
+    committed_in: str = ""
+    undone_by: str = ""
+    questions: dict[int, ApprovalRequest] = {}
+    answered: bool = True
+    running: bool = Field(default=False, exclude=True)
+    refusal: Text = ""
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether it has ended without an effect, and was not tried again."""
+        return not (self.done or self.running or self.superseded or self.released)
+
+    def differences(self, other: "Entry") -> set[str]:
+        """The arguments in which two calls differ."""
+        return {name for name, _ in self.values.items() ^ other.values.items()}
+
+    def abandon(self) -> None:
+        """Release the call, because the code that made it has failed."""
+        self.released |= self.done or self.running
+
+
+class Decision(BaseModel):
+    """How a model, or a check, wants an open saga to end. An interrupt or a crash may come before that end."""
+
+    commit: bool = False
+    abort_reason: str = ""
+    failed_check: str = ""
+
+
+class _Runs(BaseModel):
+    paused: list[str] = []
+    shifts: dict[str, int] = {}
+    resumed_by: list[str] = []
+    finishes: str = ""
+    replays: bool = False
+
+
+class CallMemo:
+    """The calls that one transaction has made, so that a repeat of a call gets its result.
+
+    The saga keeps a copy as notes, for the process that resumes it.
+    """
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.decision = Decision()
+        self.undeclared: set[str] = set()
+        self.risk = ""
+        self.running_graphs: set[tuple[Position, str]] = set()
+        self._runs = _Runs()
+        self._failed: set[tuple[Position, str]] = set()
+        self._failed_tasks: set[Position] = set()
+        self._sent: JsonObject = {}
+        self._sent_entries: dict[str, tuple[object, ...]] = {}
+        self._writer, self._requests = uuid.uuid4().hex[:8], 0
+        self._unacknowledged: dict[str, tuple[int, JsonValue]] = {}
+        self._lock = threading.RLock()
+
+    @property
+    def paused(self) -> list[str]:
+        """The runs that wait to be resumed."""
+        return self._runs.paused
+
+    @property
+    def resumed_by(self) -> list[str]:
+        """The digests of the idempotency keys with which its runs were resumed."""
+        return self._runs.resumed_by
+
+    @property
+    def finishes(self) -> str:
+        """The saga that has stopped after its pivot, if this one takes its run to the end."""
+        return self._runs.finishes
+
+    def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
+        """Continue from the notes of an open saga, or of one that has committed, or that this one ``finishes``."""
+        notes = dict(progress.notes)
+        self._runs = _Runs.model_validate(notes.pop("runs", {}))
+        self.decision = Decision.model_validate(notes.pop("decision", {}))
+        notes.pop(RISK, None)
+        undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
+        self.undeclared.update(() if committed_in else undeclared)
+        for entry in map(Entry.model_validate, notes.values()):
+            entry.done |= entry.identity in progress.done
+            entry.undone_by = progress.undone.get(entry.identity, entry.undone_by)
+            entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
+            if entry.done or not committed_in:
+                self.entries.append(entry)
+        if committed_in or finishes:
+            self._runs.paused, self._runs.finishes = [], finishes
+        if committed_in:
+            self.decision, self._runs.replays = Decision(), True
+
+    def offer(self, progress: Progress, saga_id: str) -> None:
+        """Let calls claim the results of a saga that another branch of the thread has committed."""
+        known = {entry.identity for entry in self.entries}
+        for entry in self.of(progress).effects():
+            if entry.identity not in known and not entry.committed_in:
+                self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True}))
+
+    @classmethod
+    def of(cls, progress: Progress) -> Self:
+        """The memo of a saga that another transaction drives, or has driven."""
+        memo = cls()
+        memo.load(progress)
+        return memo
+
+    @contextmanager
+    def sending(self) -> Generator[Notes]:
+        """Yield the changes for one request to carry, and count them as known once that request has succeeded."""
+        with self._lock:
+            self._requests += 1
+            number = self._requests
+            self._unacknowledged |= {key: (number, note) for key, note in self._changes().items()}
+            changes = {key: note for key, (_, note) in self._unacknowledged.items()}
+        yield Notes(writer=self._writer, number=number, changes=changes)
+        with self._lock:
+            self._unacknowledged = {key: sent for key, sent in self._unacknowledged.items() if sent[0] > number}
+
+    def _changes(self) -> JsonObject:
+        notes: JsonObject = {"runs": self._runs.model_dump()}
+        if decision := self.decision.model_dump(exclude_defaults=True):
+            notes["decision"] = decision
+        if self.undeclared:
+            notes[UNDECLARED] = [*sorted(self.undeclared)]
+        if self.risk or RISK in self._sent:
+            notes[RISK] = self.risk
+        sent, self._sent = self._sent, notes
+        changes = {key: note for key, note in notes.items() if sent.get(key) != note}
+        for entry in self.entries:
+            # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
+            state = (self._is_loose(entry) and not entry.is_refused, *vars(entry).values())
+            if self._sent_entries.get(entry.identity) != state:
+                self._sent_entries[entry.identity] = state
+                changes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {"released": state[0]}
+        return changes
+
+    def task_started(self, position: Position, *, retried: bool = False) -> None:
+        """Release the calls that the graph has forgotten, if this task has run before."""
+        parent, task = position[:-1], position[-1]
+        with self._lock:
+            self._failed_tasks.discard(position)
+            for entry in self._within(parent, task.graph, from_step=task.step):
+                level, *below = entry.position[len(parent) :]
+                # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
+                again = level == task and (not below or below[0].graph.startswith(DETACHED))
+                entry.released |= again or level.step > task.step
+                if retried and level == task and below and below[0].graph != CALLED:
+                    # A retry may run its subgraphs under other names.
+                    self._failed.add((position, below[0].graph))
+
+    def task_failed(self, position: Position) -> None:
+        """Count the calls of a task and of its subgraphs as released, until the task is run again."""
+        with self._lock:
+            self._failed_tasks.add(position)
+
+    def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
+        """Count the calls of a failed graph as released, until the graph is run again."""
+        with self._lock:
+            (self._failed.add if failed else self._failed.discard)((parent, graph))
+
+    def stopped_by_error(self, graph: str, step: int) -> None:
+        """Keep the calls of the tasks through which an error has left the run: a resumed run continues within these."""
+        with self._lock:
+            failed = self._failed_tasks
+            last = (task for task in failed if task[0][:2] == (graph, step))
+            left = {task for task in last if all(task[:depth] in failed for depth in range(1, len(task)))}
+            self._failed_tasks -= left
+            self._failed = {(parent, name) for parent, name in self._failed if parent not in left}
+
+    def shift(self, graph: str, *, after: int, by: int) -> None:
+        """Follow ``update_state`` and forks, which renumber the supersteps ``after`` a checkpoint."""
+        with self._lock:
+            before = self._runs.shifts.get(f"{graph}:{after}", 0)
+            self._runs.shifts[f"{graph}:{after}"] = by
+            for entry in self._within((), graph):
+                root, *below = entry.position
+                if root.step > after:
+                    entry.position = (root._replace(step=root.step + by - before), *below)
+
+    def enter(
+        self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
+    ) -> Entry:
+        """Return the entry for a call: that of the call which it repeats, or else a new one.
+
+        Args:
+            position: Of its task.
+            tool: The tool's name.
+            args: Its arguments; None if they are invalid.
+            by_model: Whether a model made it. The calls of one message are parallel, so none is another's second try.
+            only_call: Whether its task exists for this one call, so that a second one is a middleware's retry.
+        """
+        with self._lock:
+            fingerprint = _fingerprint(args)
+            same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
+            # Only a run that has yet to repeat the ``undo_to`` gets the result of a call that is undone.
+            same = [entry for entry in same if not entry.undone_by or self._has_forgotten_undo(entry)]
+            repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
+            if repeated:
+                entry = min(repeated, key=lambda entry: entry.position != position)
+                if entry.position != position:
+                    entry.questions, entry.answered, entry.interrupts = {}, True, 0
+                entry.position, entry.released, entry.running = position, False, True
+                entry.superseded, entry.made = False, datetime.now(UTC)
+                return entry
+            return self._add(position, tool, args, by_model=by_model)
+
+    def abandon_after(self, graph: str, step: int) -> None:
+        """Release the calls of the tasks that new input has dropped."""
+        with self._lock:
+            for entry in self._within((), graph):
+                entry.released |= entry.position[0].step > step
+
+    def add_blocked(
+        self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
+    ) -> None:
+        """Record as refused a model's call that was answered without reaching its tool, as by a middleware."""
+        with self._lock:
+            made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
+            if self._runs.replays or any(entry.call_id == call_id for entry in made):
+                return
+            # A hand-written tool node passes on no ids.
+            if without_id := [entry for entry in made if entry.call_id is None]:
+                min(without_id, key=lambda entry: entry.args != _fingerprint(args)).call_id = call_id
+            else:
+                entry = self._add(position, tool, args, by_model=True)
+                entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
+
+    def effects(self) -> list[Entry]:
+        """The calls that a rollback would undo, or leave in effect."""
+        done = (entry for entry in self.entries if entry.done and not (entry.superseded or entry.undone_by))
+        return [entry for entry in done if entry.committed_in in {"", self.finishes}]
+
+    def refused(self) -> list[Entry]:
+        """The calls that are still refused, and that no alternative has replaced."""
+        with self._lock:
+            return [entry for entry in _without_alternative(self.entries) if not entry.excused]
+
+    def why_unsettled(self, refused: Entry) -> str:
+        """Return a call's refusal, with the ``alternatives`` by which a later call would have replaced it."""
+        text = refused.refusal or f"{refused.tool} was interrupted, and the run has ended without it"
+        later = [entry for entry in self.effects() if refused.identity in entry.after]
+        if not later:
+            return text
+        differing = sorted(min(map(refused.differences, later), key=len))
+        return f"{text} (if a later call of {refused.tool} may replace it, declare alternatives={differing})"
+
+    def refusals(self) -> list[str]:
+        """Why calls were refused that never succeeded with the same arguments."""
+        return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
+
+    def is_midway(self) -> bool:
+        """Whether a call is still running, or a graph that has had an effect. A background job may be either."""
+        calls = (entry for graph in self.running_graphs.copy() for entry in self._within(*graph))
+        return any(entry.running for entry in self.entries) or any(
+            entry.done and not entry.superseded for entry in calls
+        )
+
+    def objections(self) -> tuple[object, ...]:
+        """Everything that prevents a commit, in a form that can be compared."""
+        with self._lock:
+            refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
+            return (
+                self.decision.model_copy(),
+                refused,
+                [each.identity for each in self.forgotten()],
+                self.why_misjudged(),
+            )
+
+    def forgotten(self) -> list[Entry]:
+        """The effects that the graph no longer knows."""
+        with self._lock:
+            return [entry for entry in self.effects() if self._is_loose(entry)]
+
+    def why_misjudged(self) -> str:
+        """Return why the graph is wrong about what is in effect, or an empty string if it is right.
+
+        It is wrong if it has forgotten a call or an undo.
+        """
+        with self._lock:
+            if forgotten := self.forgotten():
+                return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
+            for entry in self.entries:
+                if entry.undone_by and not self._is_loose(entry) and self._has_forgotten_undo(entry):
+                    return f"the part of the run that undid {entry.tool} failed, or was repeated without undo_to"
+            return ""
+
+    def around(self, undo: Entry) -> tuple[set[str], set[str]]:
+        """Return the identities of the effects before an ``undo_to``, and of the calls that are parallel to it."""
+        with self._lock:
+            known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
+            beside = {each.identity for each in known if each.running or _are_parallel(each.position, undo.position)}
+            return {each.identity for each in self.effects() if not self._is_loose(each)} - beside, beside
+
+    def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
+        """Count calls as undone. A run that has gone back before all its effects starts over, without its refusals."""
+        with self._lock:
+            for entry in self.entries:
+                entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
+            if identities and all(map(self._is_loose, self.effects())):
+                for entry in self.entries:
+                    entry.superseded |= entry.is_refused and not _are_parallel(entry.position, undo.position)
+
+    def _has_forgotten_undo(self, undone: Entry) -> bool:
+        return any(entry.identity == undone.undone_by and self._is_loose(entry) for entry in self.entries)
+
+    def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
+        fingerprint = _fingerprint(args)
+        # The same in two processes that resume the same checkpoint.
+        identity = digest([repr(position), tool, fingerprint])[-24:]
+        while any(entry.identity == identity for entry in self.entries):
+            identity = digest(identity)[-24:]
+        values = {name: _fingerprint({name: value})[-8:] for name, value in (args or {}).items()}
+        entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, made=datetime.now(UTC))
+        entry.values, entry.running = values, True
+        refused = (other for other in self.entries if other.is_refused and other.tool == tool)
+        tries = [other for other in refused if _follows(entry, other, by_model=by_model)]
+        # It is the second try of one call at most: with the same arguments, or else with invalid ones.
+        if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
+            max(first_tries, key=lambda other: other.args).superseded = True
+        entry.after = tuple(other.identity for other in tries if other.is_refused)
+        self.entries.append(entry)
+        return entry
+
+    def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
+        depth = len(parent)
+        late = (each for each in self.entries if len(each.position) > depth and each.position[depth].step >= from_step)
+        return [entry for entry in late if _is_within(entry.position, parent, graph)]
+
+    def _is_loose(self, entry: Entry) -> bool:
+        if entry.released or not (self._failed or self._failed_tasks):
+            return entry.released
+        in_graph = any(_is_within(entry.position, *graph) for graph in self._failed)
+        return in_graph or any(entry.position[: len(task)] == task for task in self._failed_tasks)
+
+
+def _without_alternative(entries: list[Entry]) -> list[Entry]:
+    """Match each refused call with the most similar later success, which replaces one series of refusals at most."""
+    successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
+    successes = [entry for entry in successes if not entry.undone_by]
+    replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
+    unmatched: list[Entry] = []
+
+    def may_replace(success: Entry, refusal: Entry) -> bool:
+        if success.may_differ is not None:
+            return not refusal.args or refusal.differences(success) <= success.may_differ
+        # After "flight, car (refused)", "hotel" may as well be the next item as the car's replacement.
+        return not refusal.args or all(other is success or _run_of(other) != _run_of(success) for other in successes)
+
+    for refusal in (entry for entry in entries if entry.is_refused):
+        candidates = [
+            success
+            for success in successes
+            if refusal.identity in success.after
+            and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
+            and may_replace(success, refusal)
+        ]
+        closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
+        (replaced[closest.identity] if closest else unmatched).append(refusal)
+    return unmatched
+
+
+def _run_of(entry: Entry) -> str:
+    return entry.position[0].graph if entry.position else ""
+
+
+def _fingerprint(args: JsonObject | None) -> str:
+    return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
+
+
+def _is_within(position: Position, parent: Position, graph: str) -> bool:
+    return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
+
+
+def _are_parallel(one: Position, other: Position) -> bool:
+    """Whether two tasks, or tasks around them, belong to the same superstep."""
+    apart = next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
+    return apart is not None and apart[0][:2] == apart[1][:2] and not apart[1].path.startswith(HANDLER)
+
+
+def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
+    """Whether a call can be a reaction to another one, and is not parallel to it."""
+    for level, other in zip(later.position, earlier.position, strict=False):
+        if level.graph != other.graph:
+            # Another run, such as one of a batch, has not seen the refusal.
+            return later.args == earlier.args
+        if level != other:
+            return (level.step, level.path.startswith(HANDLER)) > (other.step, other.path.startswith(HANDLER))
+    return not (by_model and later.position)

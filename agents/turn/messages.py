@@ -1,0 +1,227 @@
+"""What goes into a turn and what comes out: its start input, its result, and the words for a rollback."""
+
+import asyncio
+from contextlib import suppress
+from datetime import datetime
+from typing import Annotated
+
+from langchain_core.messages import AnyMessage
+from pydantic import Field
+from temporalio import activity, workflow
+from temporalio.client import WorkflowFailureError
+from temporalio.exceptions import FailureError
+
+from countermand.agents.context.attachments import Attachments
+from countermand.agents.context.messages import Compacted, Compaction, Message, Notice, Withdrawn, as_notice
+from countermand.agents.team.definition import Team
+from countermand.agents.turn.ending import Ending, ending_of
+from countermand.cache.values import ContextRef
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.executor import Executor
+from countermand.saga.model.ids import SWARM
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, undid_nothing
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.usage import Usage
+from countermand.saga.model.wording import as_one_line, as_time
+from countermand.saga.policy.calls import Verdict
+from countermand.saga.policy.session import SessionState
+
+TOOL_MISSING = "ToolMissing"
+"""The type of the error for a team that uses a tool which the worker does not serve."""
+
+LINE_WAITS = "countermand.line_waits"
+
+
+# The start input of a turn.
+
+
+class ThreadState(Frozen):
+    """The point in its graph's thread that a conversation has reached: the end of its last committed turn.
+
+    Attributes:
+        checkpoint: The checkpoint's id; empty before the first turn.
+        digest: That of the checkpoint's copy in the cache.
+        messages: How many of the conversation's messages the checkpoint has seen.
+        values: The graph's output besides its messages, as far as it fits into 100 kB.
+
+    Example::
+
+        structured = turn.thread.values["structured_response"]
+    """
+
+    checkpoint: str = ""
+    digest: str = ""
+    messages: int = 0
+    values: JsonObject = Field(default={})
+
+
+InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == ThreadState())]
+"""Not serialised before the first turn."""
+
+
+class Relay(Frozen):
+    """The ids of a turn's own workflow and of its saga, where that may outlive the turn, or ``continues`` already."""
+
+    turn: str
+    saga: str
+    continues: bool
+
+
+class TurnInput(Frozen):
+    """A user's message, the settings of the turn, and the state of the session that it continues.
+
+    ``session_state`` is what the policy remembers of earlier turns; ``said`` counts the conversation's messages, also
+    those that were dropped.
+    """
+
+    text: Masked
+    attachments: Attachments = ()
+    model: str
+    team: Team
+    session: str | None = None
+    principal: Principal = Principal()
+    turn: int = Field(default=1, ge=1)
+    context: ContextRef | None = None
+    confirmed: bool = False
+    dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
+    session_state: SessionState = SessionState()
+    thread: InThread = ThreadState()
+    said: int = Field(default=0, exclude_if=lambda said: not said)
+    options: SagaOptions = SagaOptions()
+    relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
+    withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
+
+
+# The result of a turn, and the words in which its user learns of a rollback.
+
+
+class TurnResult(Frozen):
+    """The result of one user message. Read ``ending`` for the outcome, and ``text`` for the answer.
+
+    Attributes:
+        session: The conversation's id, if there is one.
+        turn: The turn's number in the conversation.
+        saga: The report of its saga.
+        verdicts: The policy's decision about each call, in order.
+        usage: Requests, tokens and cost, by model.
+        session_state: What the policy remembers for the next turn.
+        thread: The checkpoint that the next turn continues from, with the graph's output.
+        compaction: The summary that replaces earlier turns, if the turn has made one.
+        plan: What a dry run would do.
+        no_effect: Whether it committed without a lasting effect.
+        open_until: Until when the saga waits for the next message, if it is still open.
+        messages: The messages that followed the user's, in a form that the next model call accepts.
+
+    Example::
+
+        turn = sagas.chat(team).say("Lend me Dune")
+        print(turn.ending, turn.text)
+    """
+
+    session: str | None
+    turn: int
+    saga: SagaReport
+    verdicts: tuple[Verdict, ...] = ()
+    usage: dict[str, Usage] = Field(default={})
+    session_state: SessionState = SessionState()
+    thread: InThread = ThreadState()
+    compaction: Compacted = Compaction()
+    plan: tuple[PlanLine, ...] = ()
+    no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
+    open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
+    messages: list[Message] = Field(min_length=1)
+
+    @property
+    def ending(self) -> Ending:
+        """How the turn ended."""
+        return Ending.OPEN if self.open_until else ending_of(self.saga.state, no_effect=self.no_effect)
+
+    @property
+    def text(self) -> str:
+        """The answer to the user."""
+        answer = self.messages[-1].text or "The model gave no answer."
+        if self.open_until is None:
+            return answer
+        return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
+
+    @property
+    def conversation(self) -> list[AnyMessage]:
+        """``messages``, in which the report of a rollback is marked: it is not an answer of the model."""
+        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN} or undid_nothing(self.saga):
+            return self.messages
+        return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
+
+
+@activity.defn(name="result_of_turn")
+async def result_of_turn(saga_id: str) -> TurnResult | None:
+    """Wait for the result of a turn; None if its workflow was terminated."""
+    async with heartbeats():
+        try:
+            return await activity.client().get_workflow_handle(saga_id, result_type=TurnResult).result()
+        except WorkflowFailureError:
+            return None
+
+
+def describe_rollback(report: SagaReport) -> str:
+    """What happened, for the user; not written by the model, which may be what failed."""
+    outcome, nothing_left = _outcome(report)
+    return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
+
+
+def _outcome(report: SagaReport) -> tuple[str, str]:
+    """The outcome of the steps; and, if none is in effect, the sentence that says so."""
+    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
+    cause = as_one_line(why).rstrip(".")
+    left = "; ".join(residual.for_customer().message for residual in report.residuals)
+    if report.state is SagaState.COMPENSATING:
+        return f"Rolling back: {cause}. Still under way: {left}.", ""
+    if report.state is SagaState.NEEDS_ATTENTION:
+        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
+        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.", ""
+    if left:
+        return f"Rolled back: {cause}. Not undone: {left}.", ""
+    undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
+    if not undone:
+        return f"Rolled back: {cause}.", "Nothing had been done."
+    names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
+    return f"Rolled back: {cause}. Undone, in this order: {names}.", "Nothing remains in effect."
+
+
+def describe_settlement(report: SagaReport) -> str:
+    """How a rollback continued after its turn, for the user."""
+    return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
+
+
+# A line tells its swarm while it waits for a provider, so that another line can have its place.
+
+
+class LineWait(Frozen):
+    """What a line waits for. Its saga's report has the rest."""
+
+    message: str
+    deadline: datetime
+
+
+def report_waits(saga: Executor) -> None:
+    """Start a task that reports a saga's pending steps to the swarm that started it, if there is one."""
+    parent = workflow.info().parent
+    if parent is not None and parent.workflow_id.startswith(SWARM):
+        asyncio.create_task(_report(saga, parent.workflow_id))  # noqa: RUF006 - a workflow keeps its tasks
+
+
+async def _report(saga: Executor, swarm_id: str) -> None:
+    while True:
+        await workflow.wait_condition(lambda: bool(saga.pending) and not saga.stopping)
+        for step in saga.pending[:1]:
+            wait = LineWait(message=truncated(step.message or step.tool, 200), deadline=step.deadline)
+            await _send(swarm_id, saga.id, wait)
+            await workflow.wait_condition(lambda key=step.key: all(other.key != key for other in saga.pending))
+            await _send(swarm_id, saga.id, None)
+
+
+async def _send(swarm_id: str, saga_id: str, wait: LineWait | None) -> None:
+    # The swarm may have been terminated.
+    with suppress(FailureError):
+        await workflow.get_external_workflow_handle(swarm_id).signal(LINE_WAITS, args=[saga_id, wait])

@@ -1,0 +1,567 @@
+"""``Countermand``: an application's sagas."""
+
+# ruff: noqa: PLC0415 - chats, batches and plans are imported on first use: an application that only guards its own
+# graph would otherwise take twice as long to start.
+
+import asyncio
+import os
+import sys
+import uuid
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self, cast
+
+from langchain_core.runnables import RunnableConfig
+from temporalio.client import Client
+from temporalio.worker import Interceptor
+
+from countermand._env_file import load_env_file
+from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
+from countermand.agents.calls.engine import ToolActivities
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.recorder import Recorder
+from countermand.agents.calls.transaction import (
+    Check,
+    OnFork,
+    OnRefusal,
+    OnUndeclared,
+    PrincipalSource,
+    Transaction,
+    TransactionOptions,
+)
+from countermand.agents.graphs.threads import Thread
+from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
+from countermand.agents.team.definition import ServedGraph, Team
+from countermand.agents.team.packs import Pack
+from countermand.application.block import TransactionBlock
+from countermand.application.engine import ApplicationEngine, Engines, Role
+from countermand.application.names import checked_id, name_after
+from countermand.saga.history.runs import all_steps
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.plan import Plan
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.tool import Declared
+from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.model.usage import ModelBudgets
+from countermand.saga.recovery.revoke import revoke as revoke_saga
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.settings import Settings
+
+if TYPE_CHECKING:
+    from countermand.agents.swarm.report import LineReport
+    from countermand.application.conversation import Conversation
+
+_engines = Engines()
+
+
+class Countermand:
+    """Runs the calls of declared tools as sagas, on embedded servers or on the cluster in the settings.
+
+    Creating it starts nothing. Its first transaction connects and starts a worker in a background thread, which stops
+    when the process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
+    Objects with the same name, settings and tools share that worker.
+    Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
+
+    Args:
+        tools: Toolsets and packs to serve. Tools that are declared when a module is imported need not be listed.
+        name: Processes with the same name share a task queue, and undo the calls of those that have died. By
+            default it is derived from the path of the calling file, and the working folder and variables like
+            ``DATABASE_URL`` must be the same too. Set it wherever that path changes.
+        lease: How long after its process has died a saga is rolled back, unless its run is resumed.
+        resume_within: How long an interrupted run keeps its saga open.
+        undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
+            which must be text or numbers, are recorded with each step, so that any process can restore them.
+        settings: By default from ``COUNTERMAND_*`` variables.
+
+    Raises:
+        ValueError: The name or a duration is invalid.
+
+    Example::
+
+        sagas = Countermand()
+        agent = sagas.wrap(create_agent(model, [search, book_flight]))
+    """
+
+    def __init__(
+        self,
+        *tools: Declared | Toolset,
+        name: str | None = None,
+        lease: timedelta = timedelta(seconds=30),
+        resume_within: timedelta = timedelta(days=1),
+        undo_context: Iterable[ContextVar[Any] | str] = (),
+        settings: Settings | None = None,
+    ) -> None:
+        # As with ``namedtuple`` or ``TypeVar``, the default comes from the calling module.
+        calling_file = sys._getframe(1).f_globals.get("__file__", ".")  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        self._is_named = name is not None
+        name = name_after(calling_file) if name is None else checked_id("name", name)
+        if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
+            raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
+        if settings is None:
+            load_env_file()
+        self.settings, self.activities = settings or Settings(), ToolActivities(Toolset(*tools))
+        self._given, self.activities.listed = tools, tuple(undo_context)
+        self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
+        self.task_queue = f"{self.settings.task_queue}-app-{name}"
+        self._lease, self._resume_within = lease, resume_within
+        self.interceptors: list[Interceptor] = []
+        self.role = Role()
+        self._engine: ApplicationEngine | None = None
+
+    def wrap(
+        self,
+        graph: GraphT,
+        *,
+        principal: PrincipalSource | None = None,
+        policy: Policy | None = None,
+        on_refusal: OnRefusal | None = None,
+        on_rollback: OnRollback = "raise",
+        keep_open: timedelta | None = None,
+        reads: Collection[str] = (),
+        undeclared: OnUndeclared = "report",
+        on_fork: OnFork = "tell",
+        check: Check | None = None,
+        budgets: ModelBudgets | None = None,
+    ) -> GraphT:
+        """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
+
+        A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
+        own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a run is part of that
+        saga. A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
+        With ``dry_run`` there, no declared effect runs, the thread is only read, and the report has the ``plan``.
+
+        Args:
+            graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
+            principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``.
+            policy: Limits and approvals; by default those that the tools declare.
+            on_refusal: What to do if the run ends with a refused call: ``rollback`` (default) or ``continue``.
+            on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
+                state's ``messages`` end with a notice of what was undone.
+            keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
+            reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
+            undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
+            on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
+                the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
+            check: Gets the final state and the report of a run with steps, before its commit and its queued calls. If
+                it returns False, raises, or takes longer than the ``lease``, the saga is rolled back. It may be async.
+            budgets: Once model calls have used up the budget of the thread or of the tenant's day, the next one waits
+                for a person. Each model call then makes a round trip, and so starts the run's saga.
+
+        Returns:
+            A graph of the same class.
+
+        Raises:
+            TypeError: It is not a compiled graph.
+            ValueError: It is wrapped already, or an option is invalid.
+            CountermandError: The installed LangGraph is not supported.
+
+        Example::
+
+            agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
+        """
+        options = TransactionOptions(
+            principal,
+            policy,
+            on_refusal,
+            keep_open,
+            reads,
+            undeclared,
+            on_fork,
+            check,
+            None if budgets == ModelBudgets() else budgets,
+        )
+        return wrap(graph, Wrapping(self, self._begin, options, on_rollback))
+
+    def report(self, result: object) -> SagaReport | None:
+        """Return the report of the run that returned a state; None if the run had no step.
+
+        Args:
+            result: What ``invoke`` of a wrapped graph has returned.
+
+        Raises:
+            TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
+
+        Example::
+
+            report = sagas.report(agent.invoke({"messages": ["A flight to Oslo"]}))
+        """
+        if not isinstance(state := getattr(result, "value", result), RunResult):
+            raise TypeError(
+                f"this {type(result).__name__} is not the state of a run with a saga of its own: use thread_report(), "
+                "or the report of 'with sagas.transaction() as saga:'"
+            )
+        return state.report
+
+    def thread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
+        """Return the current report of a thread's last run; None if that run had no step.
+
+        Args:
+            graph: The wrapped graph, with its checkpointer.
+            config: The thread; with a ``checkpoint_id``, the run that has written that checkpoint.
+
+        Raises:
+            ValueError: The graph has no checkpointer, or the config names no thread.
+
+        Example::
+
+            report = sagas.thread_report(agent, {"configurable": {"thread_id": "1"}})
+        """
+        return SyncCaller(self._running_engine().submit, partial(self._report_of, Thread.of(graph, config))).wait()
+
+    async def athread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
+        """Like ``thread_report``, with the checkpointer's async methods.
+
+        Args:
+            graph: The wrapped graph, with its checkpointer.
+            config: The thread.
+
+        Example::
+
+            report = await sagas.athread_report(agent, {"configurable": {"thread_id": "1"}})
+        """
+        submit = self._running_engine().submit
+        return await AsyncCaller(submit, partial(self._report_of, Thread.of(graph, config))).wait()
+
+    def transaction(
+        self,
+        *,
+        principal: PrincipalSource | None = None,
+        policy: Policy | None = None,
+        on_refusal: OnRefusal | None = None,
+        keep_open: timedelta | None = None,
+        idempotency_key: str | None = None,
+        dry_run: bool = False,
+    ) -> TransactionBlock:
+        """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
+
+        If a graph is interrupted, the saga stays open, and continues in the block that resumes the graph.
+
+        Args:
+            principal: On whose behalf it runs, or a function that reads this from LangGraph's ``Runtime``.
+            policy: Its limits and approvals; by default those that the tools declare.
+            on_refusal: If a refused effect was not tried again with success: ``rollback`` (default) or ``continue``.
+            keep_open: Instead of committing, wait this long for the next message of the graph's thread, then roll back.
+                A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
+            idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
+                the first; after a complete rollback, they are made again.
+            dry_run: Calls with effects are judged, but return made-up results. The report's ``plan`` lists them.
+
+        Raises:
+            IdempotencyError: The block makes other calls than the one that has committed with its key.
+            SagaRolledBack: It did not commit; ``report`` says what was undone, ``__cause__`` what the block raised. A
+                cancel, a ``KeyboardInterrupt`` and any error before the first step pass unchanged.
+            TemporalUnreachable: Raised before an effect, or if the saga's end is not known.
+
+        Example::
+
+            with sagas.transaction(principal=Principal(user="u42")):
+                book_flight("Oslo")
+                agent.invoke({"messages": ["A hotel in Oslo"]})
+        """
+        options = TransactionOptions(principal, policy, on_refusal, keep_open, dry_run=dry_run)
+        return TransactionBlock(self._begin, options, idempotency_key)
+
+    def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
+        """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
+
+        Args:
+            graph: A compiled graph with ``messages``, or an ``@entrypoint`` that takes a text or messages. It runs on
+                an event loop of its own, and is wrapped if it is not yet. Each conversation is a thread in its
+                checkpointer; in Countermand's database if it has none, or one in memory.
+            name: The same in all processes that serve this graph.
+            policy: By default the one that it was wrapped with.
+
+        Returns:
+            A team that represents the graph; pass it to ``chat`` or ``run_batch``.
+
+        Raises:
+            CountermandError: The graph can't hold a conversation.
+
+        Example::
+
+            sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
+        """
+        from countermand.agents.serving.state import as_chat_graph
+        from countermand.application.host import GraphHost
+
+        team = self.describe(graph, name=name, policy=policy)
+        wrapping = wrapping_of(graph) or Wrapping(self, self._begin, TransactionOptions(), "raise")
+        chat_graph, engine = as_chat_graph(graph), self._running_engine()
+        chat_graph = chat_graph if wrapping_of(chat_graph) else wrap(chat_graph, wrapping)
+        queue = cast("ServedGraph", team.graph).run_queue
+        host = GraphHost(chat_graph, replace(wrapping, begin=self._begin), queue, self.settings)
+        engine.submit(host.start(engine)).result()
+        return team
+
+    def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
+        """Return the team that ``serve`` would return, and leave its turns to the processes that serve the graph.
+
+        Example::
+
+            sagas.chat(sagas.describe(agent, name="travel")).say("A flight to Oslo")
+        """
+        served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
+        options = wrapping.options if wrapping else TransactionOptions()
+        policy, budgets = policy or options.policy or Policy(), options.budgets or ModelBudgets()
+        return Team(agents=(), graph=served, policy=policy, keep_open=options.keep_open, model_budgets=budgets)
+
+    def chat(
+        self,
+        team: Team | str | None = None,
+        *,
+        model: str | None = None,
+        session: str | None = None,
+        principal: Principal = ANONYMOUS,
+    ) -> "Conversation":
+        """Begin or continue a conversation, in which each message is a saga.
+
+        Args:
+            team: A team, its name in a pack, or its YAML file; by default the first team of this object's packs.
+                If it has models as objects and there are several processes, list it in a pack.
+            model: As in ``--model``, for the agents that have none; by default that of the settings.
+            session: The conversation's id; by default a new one. Another tenant, team or model can't continue it.
+            principal: Who is speaking.
+
+        Returns:
+            The conversation; its ``say`` sends a message.
+
+        Example::
+
+            turn = Countermand(LIBRARY).chat(model="openai:gpt-5").say("Lend me Dune")  # or: await ….asay(…)
+        """
+        from countermand.agents.conversation.client import Chat
+        from countermand.application.conversation import Conversation
+        from countermand.runtime.client import options_of
+
+        agents, chosen = self._team_and_model(team, model)
+        name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
+
+        async def connect() -> Chat:
+            chat = Chat(
+                client=await self._client_for(agents),
+                task_queue=self.task_queue,
+                session=name,
+                model=chosen,
+                team=agents,
+                options=options_of(self.settings),
+                tenant=principal.tenant,
+            )
+            await chat.check_unchanged(name)
+            return chat
+
+        return Conversation(connect, name, principal.user, is_named=bool(session))
+
+    async def arun_plan(self, plan: Plan, *, idempotency_key: str | None = None) -> SagaReport:
+        """Run a fixed plan of this object's tools, and return its report, also after a rollback.
+
+        Args:
+            plan: Options that it does not set come from the settings.
+            idempotency_key: A repeat gets the report of the first call, unless that was rolled back completely.
+
+        Raises:
+            IdempotencyError: The plan's principal has used the key for other steps.
+
+        Example::
+
+            plan = Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),))
+            report = sagas.run_plan(plan, idempotency_key="loan-7")
+        """
+        from countermand.runtime.client import options_of
+        from countermand.saga.planned import execute_plan
+
+        client = await self.client()
+        options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
+        plan = plan.model_copy(update={"options": options})
+        return await execute_plan(client, plan, task_queue=self.task_queue, idempotency_key=idempotency_key)
+
+    async def arun_batch(
+        self,
+        lines: Iterable[str | JsonObject] | Path,
+        *,
+        idempotency_key: str | None = None,
+        team: Team | str | None = None,
+        model: str | None = None,
+        concurrency: int = 32,
+        principal: Principal = ANONYMOUS,
+    ) -> "list[LineReport]":
+        """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
+
+        Args:
+            lines: Requests in plain words, the objects of a JSONL file, or a file.
+            idempotency_key: Repeating the call resumes the batch: no line takes effect twice.
+            team: As in ``chat``.
+            model: As in ``chat``.
+            concurrency: How many sagas run at once.
+            principal: On whose behalf they run.
+
+        Raises:
+            CountermandError: A line is invalid, so that none was run; or the batch was cancelled.
+            IdempotencyError: The principal has used the key for other lines.
+
+        Example::
+
+            lines = sagas.run_batch(["Lend me Dune", "Lend me Emma"], idempotency_key="monday")
+        """
+        from countermand.agents.swarm.client import batch_of_request
+        from countermand.agents.swarm.lines import split_into_pages
+        from countermand.agents.swarm.state import SwarmState
+        from countermand.application.batches import read_lines, run_to_end
+        from countermand.runtime.client import options_of
+
+        agents, chosen = self._team_and_model(team, model)
+        checked = read_lines(lines, self.tools)
+        client = await self._client_for(agents)
+        key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
+        batch_id = await batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
+        state = SwarmState(
+            batch=split_into_pages(batch_id, checked)[0],
+            model=chosen,
+            team=agents,
+            principal=principal,
+            options=options_of(self.settings),
+            concurrency=concurrency,
+        )
+        return await run_to_end(client, checked, state, self.task_queue)
+
+    async def alookup(self, saga_id: str) -> SagaReport:
+        """Return a saga's current report, including any recovery or revocation.
+
+        Args:
+            saga_id: The ``id`` of an earlier report, or one from ``countermand saga list``.
+
+        Raises:
+            CountermandError: No saga has this id.
+
+        Example::
+
+            if sagas.lookup("loan-7").state is SagaState.COMMITTED: ...
+        """
+        return (await read_saga(await self.client(), saga_id)).as_report()
+
+    async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
+        """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
+
+        Args:
+            saga_id: The saga. Check first that your user may revoke it.
+            by: Who decided, for the audit log.
+            reason: The reason, for the audit log.
+
+        Raises:
+            NotRevocable: It did not commit, or did nothing that can be undone.
+            ToolMissing: This process does not have one of its undos.
+
+        Example::
+
+            report = sagas.revoke("loan-7", by="grace", reason="lent twice")
+        """
+        actor = f"operator:{checked_id('by', by)}"
+        client = await self.client()
+        for step in await all_steps(client, saga_id):
+            # A worker without the tool would never respond.
+            tools_of(client).named(step.tool)
+        return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
+
+    run_plan = blocking(arun_plan)
+    run_batch = blocking(arun_batch)
+    lookup = blocking(alookup)
+    revoke = blocking(arevoke)
+
+    async def client(self) -> Client:
+        """Return its Temporal client, for use with ``countermand.operations``. Connects if necessary.
+
+        Raises:
+            TemporalUnreachable: The connection failed.
+
+        Example::
+
+            report = await settled(await sagas.client(), report)
+        """
+        engine = self._running_engine()
+        return await AsyncCaller(engine.submit, lambda _: engine.client()).wait()
+
+    def close(self) -> None:
+        """Roll back the runs that are still going on, and stop the worker, unless another object shares it.
+
+        Interrupted runs stay open, and other workers continue the turns of a served graph.
+        """
+        if (engine := self._engine) is not None:
+            engine.owners.discard(self)
+            if not engine.owners:
+                engine.close()
+
+    def __enter__(self) -> Self:
+        engine = self._running_engine()
+        engine.submit(engine.client()).result()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        await self.client()
+        self.activities.loop = asyncio.get_running_loop()
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await asyncio.to_thread(self.close)
+
+    def _team_and_model(self, team: Team | str | None, model: str | None) -> tuple[Team, str]:
+        from countermand.agents.models.files import grant_model
+        from countermand.agents.models.names import check_model_name, with_absolute_paths
+        from countermand.agents.team.packs import load_team
+        from countermand.tools.builtin.toolset import BUILTIN
+
+        team = team if isinstance(team, Team) else load_team(team, Pack(BUILTIN, self.tools))
+        if all(agent.model for agent in team.agents):
+            return team, ""
+        model = with_absolute_paths(model or self.settings.model)
+        check_model_name(model, self.tools.models)
+        grant_model(model, self.settings.state_folder)
+        return team, model
+
+    async def _client_for(self, team: Team) -> Client:
+        client = await self.client()
+        cast("Pack", tools_of(client)).add_models(team)
+        return client
+
+    def _begin(self, options: TransactionOptions) -> Transaction:
+        engine = self._running_engine()
+        with suppress(RuntimeError):
+            self.activities.loop = asyncio.get_running_loop()
+        transaction = Transaction(engine, options, lease=self._lease, resume_within=self._resume_within)
+        transaction.recorder = Recorder() if self.settings.record_runs and not options.dry_run else None
+        return transaction
+
+    async def _report_of(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
+        if thread is None:
+            raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
+        origin = await thread.origin(caller)
+        with suppress(SagaNotFound):
+            saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
+            return (await read_saga(await self._running_engine().client(), saga_id)).as_report() if saga_id else None
+        return None
+
+    def _running_engine(self) -> ApplicationEngine:
+        if (engine := self._engine) is not None:
+            engine.check_not_forked()
+        if engine is None or not engine.running or self not in engine.owners:
+            if "PYTEST_VERSION" in os.environ and not self.settings.test_server:
+                raise CountermandError(
+                    "a test must not use your application's servers: request the fixture 'sagas', or use "
+                    "'with countermand.testing.isolated(your_countermand):'"
+                )
+            key, parts = (self.task_queue, self.settings, self.role), (*self._given, *self.interceptors)
+            given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
+            start = partial(ApplicationEngine, *given, is_named=self._is_named, role=self.role)
+            engine = self._engine = _engines.acquire(self, key, parts, start)
+            # A script that is run again has made its context variables again.
+            engine.activities.listed = self.activities.listed
+            self.activities, self.tools = engine.activities, cast("Pack", engine.tools)
+        return engine

@@ -1,0 +1,294 @@
+"""The commands in the life of a cluster: ``setup``, ``doctor``, ``upgrade``, ``restore`` and ``forget``."""
+
+import asyncio
+import getpass
+import os
+from contextlib import closing
+from datetime import UTC, datetime
+from typing import Annotated
+
+from cyclopts import App, Parameter
+from temporalio.client import Client
+from temporalio.service import RPCError
+
+from countermand._private_files import make_private_folder
+from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.team.packs import load_tools
+from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
+from countermand.cli.options.sagas import By, checked_id, own_queues, temporal_client
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    ERROR,
+    NEEDS_ATTENTION,
+    USAGE,
+    CommandError,
+    Json,
+    print_json,
+    print_progress,
+    stderr,
+    stdout,
+)
+from countermand.payloads.encryption import EncryptionError, load_cipher
+from countermand.runtime import erasure
+from countermand.runtime.audit_log import open_audit_log, open_checkpoints, salts_location
+from countermand.runtime.client import connect
+from countermand.runtime.deployment import activate as activate_build
+from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
+from countermand.runtime.doctor.facts import collect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.servers import temporal_alone
+from countermand.saga.audit.entries import RestoreEntry
+from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
+from countermand.saga.audit.log import Salts
+from countermand.saga.audit.verify import RESTORES
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.types import Effect, Frozen, SagaOptions
+from countermand.saga.model.wording import counted
+from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
+from countermand.saga.recovery.restore import check_no_workers, hold_everything
+from countermand.saga.recovery.stuck import StrandedStep, stranded_steps
+from countermand.servers.access.users import account_named
+from countermand.settings import Settings, SettingsInvalid
+from countermand.tools.builtin.toolset import BUILTIN
+
+upgrade = App(name="upgrade")
+
+_STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
+
+
+# ``countermand setup``: one-time preparation of a Temporal namespace.
+
+
+class SetupResult(Frozen):
+    """The namespace after setup; ``registered`` is false if the search attributes already existed."""
+
+    namespace: str
+    retention_days: float
+    registered: bool
+    sweep_every_s: float
+    warnings: tuple[str, ...]
+
+
+async def setup(*, json_output: Json = False) -> int:
+    """Prepare the namespace; returns the exit code."""
+    settings = Settings()
+    if settings.embedded:
+        raise CommandError(
+            "embedded servers need no setup: set COUNTERMAND_TEMPORAL_HOST to your Temporal server", USAGE
+        )
+    async with use_servers(settings) as endpoints:
+        ready = await _prepare(await connect(endpoints, settings=settings), endpoints.task_queue)
+    keyring = settings.state_folder / KEYRING_FILE
+    if os.environ.get(KEY_VARIABLE) and not keyring.exists():
+        # The page has no signing key, and needs its public half to read records. 'audit trust' adds later keys.
+        make_private_folder(settings.state_folder)
+        trust(keyring, load_signer(settings.state_folder), 0)
+    if json_output:
+        print_json(ready.model_dump(mode="json"))
+        return 0
+    attribute = "registered" if ready.registered else "already registered"
+    stdout().print(
+        f"Namespace {ready.namespace}: search attributes {attribute}, histories are kept for "
+        f"{ready.retention_days:g} days, the janitor sweeps every {ready.sweep_every_s:g} s."
+    )
+    for warning in ready.warnings:
+        stderr().print(f"warning: {warning}", style="yellow")
+    return 0
+
+
+async def _prepare(client: Client, task_queue: str) -> SetupResult:
+    try:
+        kept = await retention(client)
+        registered = await register_search_attributes(client)
+        await schedule_janitor(client, SagaOptions(), task_queue=task_queue)
+    except RPCError as error:
+        raise CommandError(f"Temporal rejected the setup ({error.status.name.lower()}): {error.message}") from error
+    short = (
+        f"histories are kept for {kept.days} days, after which a lost saga can't be recovered: "
+        f"set the retention to at least {RETENTION_AT_LEAST.days} days"
+    )
+    return SetupResult(
+        namespace=client.namespace,
+        retention_days=kept.total_seconds() / 86_400,
+        registered=registered,
+        sweep_every_s=SWEEP_EVERY.total_seconds(),
+        warnings=(short,) if kept < RETENTION_AT_LEAST else (),
+    )
+
+
+# ``countermand upgrade``: move to a new build of the workers without stranding a saga.
+
+
+@upgrade.command
+async def check(*, json_output: Json = False) -> int:
+    """List what this build could not undo: tools that it lacks, and recorded values that it would read differently.
+
+    Run it where the new build and its packs are installed. If COUNTERMAND_TOOLS names only applications, as in
+    shop:sagas, it checks only their sagas. The exit code is 4 if it finds a step.
+
+    Example: countermand upgrade check
+    """
+    async with temporal_client() as client:
+        stranded = await stranded_steps(client, _applications(Settings()))
+    if json_output:
+        print_json([step.model_dump(mode="json") for step in stranded])
+    else:
+        for step in stranded:
+            stdout().print(_line(step), soft_wrap=True)
+        stdout().print(
+            f"{len(stranded)} steps could not be undone by this build." if stranded else "Nothing is stranded."
+        )
+    return NEEDS_ATTENTION if stranded else COMMITTED
+
+
+@upgrade.command
+async def activate(
+    build_id: Annotated[str, Parameter(help="The build of running workers (worker --build-id).")],
+    application: ApplicationChoice = None,
+    /,
+    *,
+    force: Annotated[bool, Parameter(help="Activate it even if it strands sagas.")] = False,
+    json_output: Json = False,
+) -> int:
+    """Start new sagas on a build. Running ones finish on theirs, so keep its workers until they have.
+
+    Refuses a build that could not undo earlier sagas; see 'upgrade check'. Name the application as for its workers.
+
+    Example: countermand upgrade activate 2026-03-01
+    """
+    sagas = choose_application(name)[0] if (name := application or default_graph(None, None)) else None
+    settings = sagas.settings if sagas else Settings()
+    queue = (sagas or settings).task_queue
+    queues = [queue, queue_of_swarms(queue)] if sagas else _applications(settings)
+    async with temporal_client(settings, sagas.tools if sagas else None) as client:
+        stranded = [] if force else await stranded_steps(client, queues)
+        if stranded:
+            raise CommandError(
+                f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
+                "see 'countermand upgrade check'",
+                NEEDS_ATTENTION,
+            )
+        await activate_build(client, queue, build_id)
+    if json_output:
+        print_json({"current": build_id, "task_queue": queue})
+    else:
+        stdout().print(f"New sagas on {queue} run on build {build_id}.")
+    return COMMITTED
+
+
+def _applications(settings: Settings) -> list[str]:
+    """The task queues of the tools' applications; none if there is also a toolset, which any worker may serve."""
+    queues = own_queues(settings)
+    return [] if settings.task_queue in queues else queues
+
+
+def _line(step: StrandedStep) -> str:
+    return f"{step.saga_id} step {step.step_no}, {step.tool}: {step.problem}"
+
+
+# ``countermand restore``: declare that a backup was restored, and hold what was under way in it.
+
+
+async def restore(*, by: By = None, json_output: Json = False) -> int:
+    """Sign the gap, and hold the sagas; returns the exit code."""
+    settings, actor = Settings(), f"operator:{checked_id('--by', by or getpass.getuser())}"
+    tools = load_tools(settings.tools)
+    async with temporal_alone(settings) if settings.embedded else use_servers(settings) as endpoints:
+        client = await connect(endpoints, settings=settings, tools=tools)
+        if not settings.embedded:
+            await check_no_workers(client, endpoints.task_queue)
+        # First: once anything else is appended to the log, no entry can explain the gap.
+        await asyncio.to_thread(_declare, settings, actor)
+        held = await hold_everything(client)
+    changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
+    unlisted = sorted(tool.name for tool in changing if tool.list_effects is None)
+    if json_output:
+        print_json({**held.model_dump(mode="json"), "unlisted": [*unlisted]})
+        return 0
+    lines = [
+        f"The restore is in the audit log. Held for a person: {counted(len(held.sagas), 'saga')}.",
+        *(f"  held: {saga_id}" for saga_id in held.sagas),
+        *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
+        "Now start the workers. 'countermand reconcile' lists the effects that the backup lacks.",
+        f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_TOOLS'])}.",
+        "Then settle each held saga with 'countermand saga resolve' (docs/guides/deploy.md).",
+    ]
+    stdout().print("\n".join(lines), soft_wrap=True)
+    return 0
+
+
+def _declare(settings: Settings, actor: str) -> None:
+    with closing(open_audit_log(settings)) as log:
+        log.append(RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC), actor=actor)])
+
+
+# ``countermand doctor``: check the settings, the servers and this machine.
+
+
+async def doctor(*, json_output: Json = False) -> int:
+    """Print the findings; the exit code is 1 if there is an error."""
+    findings = await _findings()
+    if json_output:
+        print_json([finding.model_dump(mode="json") for finding in findings])
+    else:
+        console = stdout()
+        for finding in findings:
+            console.print(f"{finding.status:<8}", style=_STYLES[finding.status], end="")
+            console.print(f"{finding.check:<17} {finding.found}", soft_wrap=True)
+            if finding.fix:
+                console.print(f"{'':<25} {finding.fix}", style="bold", soft_wrap=True)
+    return ERROR if any(finding.status is Status.ERROR for finding in findings) else COMMITTED
+
+
+async def _findings() -> tuple[Finding, ...]:
+    try:
+        settings = Settings()
+        load_cipher(settings.state_folder)
+        load_tools(settings.tools)
+        sagas, graph, name = choose_application(settings.graph) if settings.graph else (None, None, "")
+    except (SettingsInvalid, EncryptionError, ToolDeclarationError, CommandError) as error:
+        # Without them, nothing else can be checked.
+        problems = error.problems if isinstance(error, SettingsInvalid) else (str(error),)
+        return tuple(from_message("settings", problem) for problem in problems)
+    # On embedded servers, each command serves the graph itself.
+    served = sagas.describe(graph, name=name).graph if sagas and graph and not settings.embedded else None
+    async with use_servers(settings, notify=print_progress) as endpoints:
+        return diagnose(await collect(settings, endpoints, served))
+
+
+# ``countermand forget``: erase a user's data.
+
+
+async def forget(
+    user: Annotated[str, Parameter(help="The user's account, or their name at the identity provider.")],
+    /,
+    *,
+    tenant: Annotated[str, Parameter(help="The user's tenant.")] = "default",
+    json_output: Json = False,
+) -> int:
+    """Erase the user's conversations, batches and sagas; returns the exit code."""
+    settings = Settings()
+    async with (
+        use_servers(settings, notify=print_progress) as endpoints,
+        Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
+    ):
+        client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
+        with (
+            closing(Salts(salts_location(settings), create=False)) as salts,
+            closing(open_checkpoints(settings)) as threads,
+        ):
+            erased = await erasure.forget(
+                client, redis, salts, threads, user=account_named(user), tenant=account_named(tenant)
+            )
+    if json_output:
+        print_json(erased.model_dump(mode="json"))
+    elif erased.conversations or erased.batches or erased.sagas:
+        stdout().print(
+            f"Erased {counted(erased.conversations, 'conversation')}, {counted(erased.batches, 'batch file')} and "
+            f"{counted(erased.sagas, 'saga')}. Temporal finishes deleting their histories in the background."
+        )
+    else:
+        stdout().print(f"Nothing is stored about {user} in the tenant {tenant}.")
+    return 0

@@ -1,0 +1,206 @@
+"""Reads a saga from the runs of all its workflows: its steps, its large payloads, and whether it holds its locks."""
+
+import asyncio
+from collections import OrderedDict
+from contextlib import suppress
+from datetime import UTC
+from weakref import WeakKeyDictionary
+
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.exceptions import ApplicationError, TemporalError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.history.closed import read_closed
+from countermand.saga.history.requests import SAGA_STATE, if_found
+from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
+from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.reports import UNFINISHED, SagaState
+from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
+
+APPLICATION_SAGA = "ApplicationSaga"
+
+APPLICATION_WORKFLOWS = {APPLICATION_SAGA, "GraphTurn"}
+"""The workflows that receive their tools as data."""
+
+OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
+"""Countermand's own workflows that run a saga. Their start input contains the saga's options."""
+
+_CLOSES_WITHIN = 3.0
+"""Seconds. A saga that has a worker waits for the audit log for two at most."""
+
+_CACHED_SAGAS = 4
+"""Sagas whose steps a process caches: a rollback reads the same saga once per step."""
+
+_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+_CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
+
+
+# Reads a saga's steps from the histories of all its workflows, and payloads that were too large to carry.
+
+
+async def all_steps(client: Client, saga_id: str, execution: str | None = None) -> list[RecordedStep]:
+    """A saga's steps from every run of its workflow, recovery, revocation and residuals.
+
+    If its id was used more than once, they are those of one ``execution``, by default the newest.
+    """
+    execution = execution or await read_execution(client, saga_id)
+    runs = await _runs(client, saga_id)
+    return merge_runs([step for step in run if not execution or step.call.execution in {execution, ""}] for run in runs)
+
+
+async def read_execution(client: Client, workflow_id: str, run_id: str | None = None) -> str | None:
+    """The execution that a run belongs to, by default the newest run; None if there is no such run."""
+    first = await if_found(_first_event(client, workflow_id, run_id))
+    return execution_of(first.workflow_execution_started_event_attributes.original_execution_run_id) if first else None
+
+
+async def predates_saga(client: Client, later: WorkflowExecutionDescription, saga_id: str) -> bool:
+    """Whether a recovery, a revocation or a residuals workflow ended before the saga's id was used again."""
+    if later.close_time is None or later.id == saga_id:
+        return False
+    first = await if_found(_first_event(client, saga_id))
+    return first is not None and later.close_time < first.event_time.ToDatetime(UTC)
+
+
+async def _first_event(client: Client, workflow_id: str, run_id: str | None = None) -> HistoryEvent:
+    return await anext(client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1))
+
+
+async def describe_workflow(
+    client: Client, workflow_id: str, run_id: str | None = None
+) -> WorkflowExecutionDescription | None:
+    """Describe a run of a workflow id, by default the newest; None if there is none.
+
+    An application learns of its commit while the saga still writes its audit entries. This waits for them, so that
+    whoever has seen "committed" finds a saga that has ended.
+    """
+    handle = client.get_workflow_handle(workflow_id, run_id=run_id)
+    run = await if_found(handle.describe())
+    has_committed = run is not None and run.typed_search_attributes.get(SAGA_STATE) == SagaState.COMMITTED
+    if not (run and has_committed and run.close_time is None and run.workflow_type == APPLICATION_SAGA):
+        return run
+    with suppress(TimeoutError, TemporalError):
+        await asyncio.wait_for(handle.result(), _CLOSES_WITHIN)
+    return await if_found(handle.describe())
+
+
+async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
+    """The options for a saga's recovery or revocation: these, with the saga's own ``approver`` and ``heal_for``."""
+    first, own = await if_found(_first_event(client, saga_id)), SagaOptions()
+    if first is None:
+        own = closed.options if (closed := await read_closed(client, saga_id)) else own
+    elif (started := first.workflow_execution_started_event_attributes).workflow_type.name in OWN_WORKFLOWS:
+        start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
+        own = SagaOptions.model_validate(start[0].get("options", {}))
+    return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
+
+
+def quoted(value: str) -> str:
+    """A string literal for a visibility query, with quotes and backslashes escaped."""
+    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+
+async def read_left_out(
+    client: Client, call: StepContext, tool: str, left_out: LeftOut
+) -> tuple[JsonObject, JsonObject | None]:
+    """Read a step's arguments and result, which were too large to carry, from the saga's histories.
+
+    Raises:
+        ApplicationError: No history has them, or not any more. Not retryable.
+    """
+    cache = _caches.setdefault(client, _StepCache())
+    for fresh in (False, True):
+        runs = await cache.runs(client, call.saga_id, fresh=fresh)
+        candidates = [step for run in runs for step in run if (step.no, step.tool) == (call.step_no, tool)]
+        args = next(
+            (step.args for step in candidates if step.left_out is None and digest(step.args) == left_out.args), None
+        )
+        results = [kept for step in candidates for kept in (step.result, step.known_part) if kept is not None]
+        result = next((result for result in results if left_out.result == digest(result)), None)
+        if args is not None and (result is not None or left_out.result is None):
+            return args, result
+    raise ApplicationError(
+        f"the arguments or the result of {tool} (step {call.step_no}) were too large to carry, and no history of saga "
+        f"{call.saga_id} has them: undo the step at its provider, then decide --done-by-hand",
+        type="LeftOutAndLost",
+        non_retryable=True,
+    )
+
+
+class _StepCache:
+    """The steps of the most recently read sagas."""
+
+    def __init__(self) -> None:
+        self._runs: OrderedDict[str, list[list[RecordedStep]]] = OrderedDict()
+        self._locks: dict[str, asyncio.Lock] = {}
+
+    async def runs(self, client: Client, saga_id: str, *, fresh: bool) -> list[list[RecordedStep]]:
+        """The steps of every run, possibly from the cache; ``fresh`` reads the histories again."""
+        async with self._locks.setdefault(saga_id, asyncio.Lock()):
+            if fresh or saga_id not in self._runs:
+                self._runs[saga_id] = await _runs(client, saga_id)
+            self._runs.move_to_end(saga_id)
+            while len(self._runs) > _CACHED_SAGAS:
+                oldest, _ = self._runs.popitem(last=False)
+                self._locks.pop(oldest, None)
+            return self._runs[saga_id]
+
+
+_caches: WeakKeyDictionary[Client, _StepCache] = WeakKeyDictionary()
+
+
+async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
+    runs: list[list[RecordedStep]] = []
+    for name in workflow_ids_of(saga_id):
+        newest = await describe_workflow(client, name)
+        if newest is None:
+            if name == saga_id and (closed := await read_closed(client, saga_id)):
+                runs.append([*closed.steps])
+            continue
+        for run_id in reversed(dict.fromkeys([newest.run_id, *await _listed_runs(client, name)])):
+            history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
+            runs.append(await recorded_steps(history.events, client.data_converter))
+    return runs
+
+
+async def _listed_runs(client: Client, workflow_id: str) -> list[str]:
+    """The run ids that visibility lists; none on Temporal's time-skipping test server, which can't list."""
+    try:
+        return [run.run_id async for run in client.list_workflows(f"WorkflowId = {quoted(workflow_id)}")]
+    except RPCError as error:
+        if error.status is RPCStatusCode.UNIMPLEMENTED:
+            return []
+        raise
+
+
+# Whether a saga still holds its locks, from the state of its workflows; needs no worker.
+
+
+async def holds_locks(client: Client, workflow_id: str) -> bool:
+    """Whether a workflow, or one that continues it, may still undo a step. Undecided residuals count."""
+    first = await describe_workflow(client, workflow_id)
+    if first and _state(first) in _SETTLED:
+        # An earlier saga with the same id may have left residuals.
+        residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id_of(workflow_id)}")
+        return residuals is not None and residuals.status is WorkflowExecutionStatus.RUNNING
+    if first and first.status is WorkflowExecutionStatus.RUNNING:
+        return True
+    # A workflow that completes has started its successor before, so none is missed in this order.
+    saga_id, last = saga_id_of(workflow_id), first
+    for prefix in (RECOVER, RESIDUALS):
+        successor = await describe_workflow(client, f"{prefix}{saga_id}")
+        if successor and not (last and successor.close_time and successor.close_time < last.start_time):
+            last = successor
+    if last is None or _state(last) in _SETTLED:
+        return False
+    if last.status is WorkflowExecutionStatus.RUNNING:
+        return True
+    # A saga that was cut off before its first call gets no recovery.
+    return (last.status in _CUT_OFF or _state(last) in UNFINISHED) and bool(await all_steps(client, saga_id))
+
+
+def _state(execution: WorkflowExecutionDescription) -> str | None:
+    return execution.typed_search_attributes.get(SAGA_STATE)

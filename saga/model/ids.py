@@ -1,0 +1,126 @@
+"""The ids that a saga derives: the idempotency keys of its steps, and the ids of the workflows that belong to it."""
+
+import re
+from typing import NamedTuple
+
+from pydantic import JsonValue
+
+KEY, ORIGINAL_KEY = "idempotency_key", "original_key"
+"""Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
+
+_STEP_KEY = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
+
+RECOVER = "recover/"
+"""``recover/<saga id>`` undoes a saga whose workflow was terminated or timed out."""
+
+REVOKE = "revoke/"
+"""``revoke/<saga id>`` undoes a committed saga."""
+
+RESIDUALS = "residuals/"
+"""``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
+
+LATE = "late/"
+"""``late/<step key>/<attempt>`` has an effect undone that came after its attempt was given up."""
+
+COMPLETION = "completion/"
+"""``completion/<step key>/<digest>`` delivers news about a pending call or undo."""
+
+AUDIT = "audit/"
+"""``audit/<workflow id>`` writes a workflow's entries to the audit log."""
+
+NOTIFY = "notify/"
+"""``notify/<kind>/<subject>`` delivers a notification."""
+
+SWARM = "swarm/"
+"""``swarm/<batch>`` runs a batch."""
+
+LIMITS = "limits/"
+"""``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
+
+REQUEST = "request/"
+"""``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""
+
+SWARM_QUEUE = "-swarm"
+"""Ends the name of the task queue on which an application runs its batches."""
+
+
+RESERVED = frozenset(
+    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, REQUEST))}
+)
+"""No batch or conversation has one of these names: its sagas would be taken for other workflows, or take their ids."""
+
+
+# Idempotency keys, and how to recognize them in tool arguments: a key comes from the saga step, never from a model.
+
+
+class StepKey(NamedTuple):
+    """The parts of a step's key; ``str`` joins them. Only a call outside of a workflow has no execution."""
+
+    saga_id: str
+    execution: str
+    step_no: int
+
+    def __str__(self) -> str:
+        return ":".join(str(part) for part in self if part)
+
+
+def execution_of(original_run_id: str) -> str:
+    """What tells a workflow's execution from others under the same id. A reset keeps the original run id."""
+    # The start of a UUIDv7 is a time; its end is random.
+    return original_run_id[-8:]
+
+
+def parse_key(key: str) -> StepKey | None:
+    """The parts of a step's key; None if it is not one of Countermand's."""
+    parts = _STEP_KEY.fullmatch(key)
+    return StepKey(parts["saga"], parts["execution"] or "", int(parts["no"])) if parts else None
+
+
+def without_execution(key: str) -> str:
+    """The key of a call or an undo as it is in every execution of its saga: ``order-7:3:undo``."""
+    return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
+
+
+def is_key(name: str) -> bool:
+    """Whether a field holds an idempotency key: ``idempotencyKey``, ``Idempotency-Key``, ``IDEMPOTENCY_KEY``."""
+    return _normalized(name) in {"idempotencykey", "xidempotencykey"}
+
+
+def is_original_key(name: str) -> bool:
+    """Whether a field of a compensation holds the key of the call it undoes, in any naming style."""
+    return _normalized(name) == "originalkey"
+
+
+def find_idempotency_key(args: JsonValue) -> str | None:
+    """The path of the first idempotency key in a call's arguments, at any depth, or None."""
+    todo: list[tuple[str, JsonValue]] = [("", args)]
+    while todo:
+        path, value = todo.pop()
+        if isinstance(value, list):
+            todo += [(f"{path}.{index}", item) for index, item in enumerate(value)]
+        elif isinstance(value, dict):
+            for name, item in value.items():
+                if is_key(name):
+                    return f"{path}.{name}".removeprefix(".")
+                todo.append((f"{path}.{name}", item))
+    return None
+
+
+def _normalized(name: str) -> str:
+    return "".join(filter(str.isalnum, name)).lower()
+
+
+# The ids of the workflows that undo, hold and record a saga.
+
+
+def workflow_ids_of(saga_id: str) -> tuple[str, ...]:
+    """The ids of all workflows that may have run or undone a saga's steps, in the order of their start."""
+    return saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}"
+
+
+def saga_id_of(workflow_id: str) -> str:
+    """The id of the saga that a workflow belongs to."""
+    for prefix in (RECOVER, REVOKE, RESIDUALS):
+        if workflow_id.startswith(prefix):
+            return workflow_id.removeprefix(prefix)
+    return workflow_id

@@ -1,0 +1,103 @@
+"""Notifications about what needs a person."""
+
+import asyncio
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Literal, cast
+
+from temporalio import activity, workflow
+from temporalio.common import WorkflowIDReusePolicy
+from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
+from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
+from typing_extensions import override
+
+from countermand._imports import needs_extra
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import NOTIFY
+from countermand.saga.model.in_workflow import recorded_answer
+from countermand.saga.model.masking import without_logs_of
+from countermand.saga.model.retries import RETRY_ACTIVITY, SEND, Retry
+from countermand.saga.model.types import Frozen, Text
+
+HAS_RECEIVERS = "countermand.has_receivers"
+"""The extern function that a worker with notification URLs offers to its workflows."""
+
+_SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
+
+
+# A notification. A workflow of its own delivers it, so that neither a crash nor a receiver's outage loses it.
+
+
+class Notification(Frozen):
+    """A message to operators. It leaves the system, so it has only ids and tool names: no arguments or results."""
+
+    kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog"]
+    title: str
+    body: Text
+
+
+async def notify(notification: Notification, *, once_per: str) -> None:
+    """Log a notification from a workflow, and have it sent unless one of its kind was sent for ``once_per``."""
+    log = workflow.logger.info if notification.kind == "approval" else workflow.logger.warning
+    log("%s: %s", notification.title, notification.body)
+    workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
+    if recorded_answer(workflow_id, answer=HAS_RECEIVERS in workflow.extern_functions()):
+        # Otherwise a cancel of the caller would go to the child instead.
+        await asyncio.shield(_start(notification, workflow_id))
+
+
+def this_hour() -> str:
+    """The current hour, as the ``once_per`` of a notification that one outage would cause in many sagas."""
+    return f"{workflow.now():%Y-%m-%dT%H}"
+
+
+async def _start(notification: Notification, workflow_id: str) -> None:
+    with suppress(WorkflowAlreadyStartedError):
+        await workflow.start_child_workflow(
+            RETRY_ACTIVITY,
+            Retry(activity=SEND, args=(notification,)),
+            id=workflow_id,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        )
+
+
+# Sends notifications with Apprise. Their URLs contain tokens, so they never leave the worker.
+
+
+class Notifier(Interceptor):
+    """Holds the receivers of a worker's notifications. Raises ``CountermandError`` if a URL is invalid."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        # It loads over a hundred plugins, which a worker without URLs does not need.
+        with needs_extra("notifications", "sending notifications"):
+            from apprise import Apprise  # noqa: PLC0415
+
+        # Its log quotes parts of the URLs, and its plugins import modules that Python has deprecated.
+        with without_logs_of("apprise"), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self._receivers = {number: Apprise(url) for number, url in enumerate(urls, start=1)}
+        for number, receiver in self._receivers.items():
+            if not receiver:
+                raise CountermandError(
+                    f"notification URL {number} of {len(urls)} is not valid: write it as Apprise expects, "
+                    "such as slack://TOKEN_A/TOKEN_B/TOKEN_C or jsons://example.com/hook"
+                )
+
+    @override
+    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
+        input.unsafe_extern_functions[HAS_RECEIVERS] = lambda: True
+
+    @activity.defn(name=SEND)
+    async def send(self, notification: Notification) -> None:
+        """Send a notification to the receivers that no earlier attempt has reached."""
+        reached: set[int] = set(activity.info().heartbeat_details)
+        severity = _SEVERITIES.get(notification.kind, "failure")
+        for number in sorted(self._receivers.keys() - reached):
+            send = cast("Callable[[str, str, str], object]", self._receivers[number].notify)
+            with without_logs_of("apprise"):
+                if await asyncio.to_thread(send, notification.body, notification.title, severity):
+                    reached.add(number)
+            activity.heartbeat(*reached)
+        if missed := self._receivers.keys() - reached:
+            raise ApplicationError(f"the receiver of notification URL {min(missed)} is down, or refused the message")

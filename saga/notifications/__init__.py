@@ -1,1 +1,0 @@
-"""Tells people what needs them: in the log, and at the URLs that a worker was given."""
