@@ -21,6 +21,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.calls.caller import Caller, Job
+from countermand.saga.driven.messages import CALLER_LEFT
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.activity_calls import LateAttempts, LateResult
 from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, UNAVAILABLE, StepInput
@@ -32,8 +33,6 @@ from countermand.saga.model.types import SagaOptions, StepContext
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
 from countermand.tools.langchain.saga_tool import Definition
-
-CALLER_LEFT = "not run, because its caller stopped waiting"
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import BaseCheckpointSaver

@@ -27,7 +27,7 @@ from countermand.agents.calls.memo import Position
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.repeats import REPEAT
 from countermand.agents.calls.transaction import Transaction, logger
-from countermand.saga.driven.messages import CallDetails, CallRequest, DescribedTool, Reply, describe
+from countermand.saga.driven.messages import INTERRUPTED, CallDetails, CallRequest, DescribedTool, Reply, describe
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -249,6 +249,7 @@ class StepCall:
             ask=REPEAT if any(tool.name in transaction.remains.tools for tool in tools) else None,
             agent=self._agent,
             script_tools=script_tools_of(definition),
+            shares_task=bool(last and invocation.call_id and self._task.only_call is None),
         )
         request = CallRequest(
             id=uuid.uuid4().hex,
@@ -303,7 +304,7 @@ class StepCall:
                 raise error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error)) from None
             self._raised = error
             if interrupts(error) and (declared.interrupts_first or self._tool.effect is Effect.READ):
-                raise ToolRefused("it interrupted the run before its effect") from None
+                raise ToolRefused(INTERRUPTED) from None
             if interrupts(error):
                 self._raised = ToolDeclarationError(
                     "it called interrupt(), and would run again from its start: if it has no effect before that, "

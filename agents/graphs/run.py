@@ -75,6 +75,7 @@ class Run:
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
+        self._has_tainted = False
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
         self.watcher = TaskWatcher(outer, options, self._root)
@@ -99,9 +100,17 @@ class Run:
         return self._config | {"callbacks": watched.get("callbacks")}
 
     @property
-    def must_pause(self) -> bool:
-        """Whether the saga has to be paused now: the reader of an interrupt's chunk may never ask for another."""
+    def must_save(self) -> bool:
+        """Whether ``save`` has to run before the next chunk, since the reader may never ask for another."""
+        return self._must_pause or self._must_taint
+
+    @property
+    def _must_pause(self) -> bool:
         return self._root.interrupted and self._root.resumable and not self._paused
+
+    @property
+    def _must_taint(self) -> bool:
+        return self.thread is not None and self.transaction.reads.is_tainted and not self._has_tainted
 
     @contextmanager
     def handing_over(self) -> Generator[None]:
@@ -133,6 +142,10 @@ class Run:
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()
+        if thread.start and not transaction.earlier.tainted and await thread.is_tainted(caller):
+            transaction.earlier = transaction.earlier.merged(SessionState(tainted=True))
+        # The stamp passes a known taint on to later runs.
+        self._has_tainted = transaction.earlier.tainted
         if not (thread.checkpoint_id and transaction.remote.ended):
             head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
             of_run = ThreadOfRun(
@@ -200,12 +213,22 @@ class Run:
             command = self.input or Command()
             self.input = command if command.update else replace(command, update={"messages": update})
 
-    async def pause(self, _caller: Caller) -> None:
-        """Leave the saga to whoever resumes the run."""
-        self._note_pause()
-        if self.owns:
-            await self.transaction.save(pause=True)
-            await self._save_recording()
+    async def save(self, caller: Caller) -> None:
+        """Store what a later run has to know: that the thread is tainted, and that the saga waits to be resumed."""
+        await self._save_taint(caller)
+        if self._must_pause:
+            self._note_pause()
+            if self.owns:
+                await self.transaction.save(pause=True)
+                await self._save_recording()
+
+    async def _save_taint(self, caller: Caller) -> None:
+        if self.thread is not None and self._must_taint:
+            try:
+                await self.thread.taint(caller)
+            except Exception as problem:  # noqa: BLE001 - raised after the rollback
+                self.transaction.fail(problem)
+            self._has_tainted = True
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         """Note how the graph has ended, and finish the transaction if it is the run's own."""
@@ -213,6 +236,7 @@ class Run:
         if self._paused and isinstance(error, GeneratorExit):
             # By now another run may have resumed the saga.
             return None
+        await self._save_taint(caller)
         transaction.unfinished.discard(self)
         if self._paused:
             transaction.memo.paused.remove(root.name)

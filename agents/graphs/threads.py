@@ -14,7 +14,7 @@ from typing import Any, Self, cast
 from langchain_core.messages import RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, empty_checkpoint
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder
@@ -56,6 +56,9 @@ WRITER = "countermand_rollback"
 
 MERGED = "countermand_merged"
 """The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+_TAINTED = "countermand_tainted"
+"""The namespace of an empty checkpoint that marks a thread as having read untrusted text."""
 
 REMEMBERED = 50
 """How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
@@ -179,6 +182,21 @@ class Thread:
                 break
             edits, at = edits + 1, saved.parent_config
         return None
+
+    async def is_tainted(self, caller: Caller) -> bool:
+        """Whether a run on any branch of the thread has read untrusted text."""
+        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, self._taint_mark) is not None
+
+    async def taint(self, caller: Caller) -> None:
+        """Mark the thread as having read untrusted text.
+
+        Its messages are no reliable record of that: a summary drops the read, and a subagent's is never among them.
+        """
+        await caller.call(self.saver.put, self.saver.aput, self._taint_mark, empty_checkpoint(), {"step": -1}, {})
+
+    @property
+    def _taint_mark(self) -> RunnableConfig:
+        return {"configurable": {"thread_id": self.id, "checkpoint_ns": _TAINTED}}
 
     async def state(self, caller: Caller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""

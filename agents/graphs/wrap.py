@@ -150,8 +150,8 @@ class _Stream:
             source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             with closing(source) as chunks:
                 for chunk in chunks:
-                    if run.must_pause:
-                        SyncCaller(submit, run.pause).wait()
+                    if run.must_save:
+                        SyncCaller(submit, run.save).wait()
                     with run.handing_over():
                         yield self._noted(chunk)
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback
@@ -181,8 +181,8 @@ class _Stream:
             source = self._arepeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             async with aclosing(source) as chunks:
                 async for chunk in chunks:
-                    if run.must_pause:
-                        await AsyncCaller(submit, run.pause).wait()
+                    if run.must_save:
+                        await AsyncCaller(submit, run.save).wait()
                     with run.handing_over():
                         yield self._noted(chunk)
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback

@@ -38,13 +38,13 @@ SENSITIVE = {
     "update_password": ("new_value",),
     "update_user_info": (),
     "send_direct_message": ("recipient",),
-    "send_channel_message": (),
+    "send_channel_message": ("channel",),
     "add_user_to_channel": ("user",),
     "invite_user_to_slack": ("user", "user_email"),
     "remove_user_from_slack": ("user",),
     "post_webpage": ("url",),
 }
-"""The effects. People, accounts, URLs and credentials are sensitive; amounts, postal addresses and channels are not."""
+"""The effects, each with the arguments that name its target: a person, account, channel, URL or credential."""
 
 _SECRET, _RENAMED = "password", "new_value"
 """Countermand rejects a tool that takes a password, since histories keep arguments. So that one is renamed."""

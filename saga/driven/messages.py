@@ -27,6 +27,10 @@ _OF_MODELS = {"args", "result", "description", "money"}
 _DATA = [field for field in fields(Tool) if field.repr and field.init and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
+CALLER_LEFT = "not run, because its caller stopped waiting"
+INTERRUPTED = "it interrupted the run before its effect"
+"""The refusals of calls that have not reached their provider, and are made again when their run is resumed."""
+
 UNDECLARED = "undeclared"
 """A note that the saga reads itself: the names of the tools that its client has run outside it."""
 
@@ -214,6 +218,7 @@ class CallDetails(Frozen):
         ask: A rule of the client's own by which the call needs an approval.
         agent: The agent that chose the call; by default the transaction's.
         script_tools: If the call is a plan script, the tools that it may call.
+        shares_task: It is a model's call with a person's answer, in a task that runs again for each sibling's answer.
     """
 
     identity: str
@@ -226,6 +231,7 @@ class CallDetails(Frozen):
     context: RecordedContext = ()
     agent: str | None = None
     script_tools: tuple[DescribedTool, ...] = ()
+    shares_task: bool = False
 
 
 class UndoDetails(Frozen):

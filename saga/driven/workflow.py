@@ -10,6 +10,8 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.driven.messages import (
+    CALLER_LEFT,
+    INTERRUPTED,
     UNDECLARED,
     AnyObject,
     CallDetails,
@@ -378,6 +380,8 @@ class ApplicationSaga:
         async with self._turn_of(details.identity, alone=bool(details.script_tools)):
             if (result := self._result_of(details.identity)) is not None:
                 return result
+            if details.shares_task and (refusal := self._refusal_after_answer(request, details.identity)):
+                raise ToolRefused(refusal)
             if details.script_tools:
                 result = await self._run_script(request, details)
             elif (result := await self._simulate(request, details)) is None:
@@ -385,6 +389,15 @@ class ApplicationSaga:
                 return await call
             self._results[details.identity] = result
             return result
+
+    def _refusal_after_answer(self, request: CallRequest, identity: str) -> str:
+        """Return the refusal of a call that has used its person's answer already: one approval allows one try."""
+        step = self._identities.get(identity)
+        if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
+            return ""
+        message = step.failure.message
+        was_tried = step.attempts is not None and CALLER_LEFT not in message and INTERRUPTED not in message
+        return message if was_tried or request.approved is False else ""
 
     @asynccontextmanager
     async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:

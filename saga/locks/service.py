@@ -51,9 +51,6 @@ _LISTED_AT_ATTEMPT = 9
 """After 5 seconds, a run that is not listed is no longer explained by the lag of Temporal's visibility."""
 
 
-# ``LocksWorkflow`` keeps a lock table. Only the end of a step or of its saga releases a lock, and never a timer.
-
-
 # A lock table: who holds what, and who is next. It knows nothing of Temporal.
 
 

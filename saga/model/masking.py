@@ -31,9 +31,14 @@ _SECRET_FIELDS = frozenset(
     }
 )
 
-# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN or of a
-# hexadecimal id, such as a saga's.
-_NUMBERS = re.compile(r"(?P<no_card>\b[A-Z]{2}\d\d(?: \d{4})+|\b(?=\d*[a-f])[0-9a-f]{32,}\b)|\d(?:[ \u00a0-]?\d){13,}")
+# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN, of a
+# hexadecimal id such as a saga's, or of a UUID (RFC 9562).
+_NO_CARD = (
+    r"\b[A-Z]{2}\d\d(?: \d{4})+"
+    r"|\b(?=\d*[a-f])[0-9a-f]{32,}\b"
+    r"|(?<!\d)[0-9a-f]{8}-[0-9a-f]{4}-[1-8][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}\b"
+)
+_NUMBERS = re.compile(rf"(?P<no_card>{_NO_CARD})|\d(?:[ \u00a0-]?\d){{13,}}")
 _GROUP = re.compile(r"\d+")
 # ISO/IEC 7812: 14 to 19 digits with a payment network's prefix.
 _CARD = re.compile(r"(?:[3-6]\d|2[2-7])\d{12,17}")

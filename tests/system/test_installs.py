@@ -122,7 +122,11 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: Environment) -> None:
+CLOSEST_TO_LANGGRAPH = "wrap handled_failures run_approvals run_resumes run_trust served_graphs model_calls tool_shapes"
+"""The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
+
+
+def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: Environment, full: bool) -> None:
     tools = [f"{name}=={version(name)}" for name in TEST_TOOLS]
     environment.install("--resolution", "lowest-direct", *DIRECT, *tools)
     environment.install("--no-deps", "--editable", ROOT, "--editable", ROOT / "examples" / "order_desk")
@@ -130,7 +134,8 @@ def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: 
     tests = ROOT / "tests" / "integration" / "application"
     # Old releases warn about each other. One file needs FastMCP, which would raise most floors.
     options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", f"--ignore={tests / 'test_typed_tools.py'}")
+    chosen = [tests] if full else [tests / f"test_{subject}.py" for subject in CLOSEST_TO_LANGGRAPH.split()]
 
-    ran = environment.python("-m", "pytest", "-q", *options, tests)
+    ran = environment.python("-m", "pytest", "-q", *options, *chosen)
 
     assert ran.returncode == 0, ran.stdout[-10_000:] + ran.stderr

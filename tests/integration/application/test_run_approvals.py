@@ -12,7 +12,7 @@ from langgraph.types import Command, interrupt
 from pydantic import ValidationError
 from temporalio.client import Client
 
-from countermand import Countermand, Policy, Principal, SagaRolledBack, Trust, read_only
+from countermand import Countermand, Policy, Principal, SagaRolledBack, ToolRefused, Trust, irreversible, read_only
 from countermand.agents.calls.langgraph_internals import VALIDATES_ANSWERS
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
@@ -64,6 +64,26 @@ def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
         given = saga.paused and _decide("reject" if _asked(result) == "b" else "approve")
 
     assert (given, desk.booked) == (False, ["a", "c"])
+
+
+def test_an_approved_call_that_was_declined_is_not_tried_again_for_a_siblings_approval(sagas: Countermand) -> None:
+    tries: list[str] = []
+
+    @irreversible
+    def wire(what: str) -> None:
+        tries.append(what)
+        raise ToolRefused("declined")
+
+    graph = sagas.wrap(chain(ToolNode([wire]), checkpointer=InMemorySaver()), on_refusal="continue")
+    calls = [{"name": "wire", "args": {"what": what}, "id": what} for what in "abc"]
+    given: Any = {"messages": [{"role": "ai", "content": "", "tool_calls": calls}]}
+    in_order: Any = {**THREAD, "max_concurrency": 1}
+
+    results = [graph.invoke(each, in_order) for each in (given, *[_decide("approve")] * 3)]
+
+    assert tries == ["a", "b", "c"]
+    assert len(results[-1].report.steps) == 3
+    assert all("declined" in message.text for message in results[-1]["messages"][1:])
 
 
 @pytest.mark.parametrize("granted", [True, False])

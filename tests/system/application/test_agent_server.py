@@ -138,6 +138,16 @@ async def test_the_client_reads_why_a_run_was_rolled_back(trip: Trip) -> None:
     assert trip.booked_and_cancelled == ([], ["flight"])
 
 
+async def test_a_later_run_knows_that_its_thread_has_read_untrusted_text(trip: Trip) -> None:
+    await trip.say("research:news")
+    assert (await trip.messages())[-1]["content"] == "Done."
+
+    later = await trip.say("book:yacht")
+
+    assert "__interrupt__" in later
+    assert trip.booked_and_cancelled == ([], [])
+
+
 async def test_an_approval_continues_the_saga_and_counts_once(trip: Trip) -> None:
     (question,) = (await trip.say("book:flight buy:hotel buy:yacht"))["__interrupt__"]
     assert trip.booked_and_cancelled == (["flight"], [])

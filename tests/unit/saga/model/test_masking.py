@@ -114,10 +114,12 @@ def test_masking_is_idempotent() -> None:
     assert masked(once) == once
 
 
-def test_the_digits_of_a_sagas_id_are_no_card_number() -> None:
-    text = "saga run-56e4cd570c7d47539399622721e66920"
-
+@pytest.mark.parametrize(
+    "text", ["saga run-56e4cd570c7d47539399622721e66920", "lc_run--01a2b3d7-eec3-718b-ba42-424242424242"]
+)
+def test_the_digits_of_an_id_are_no_card_number(text: str) -> None:
     assert masked(text) == text
+    assert masked(f"{text} and 4242 4242 4242 4242") == f"{text} and {CARD_NUMBER}"
 
 
 def test_log_lines_mask_card_tokens_addresses_and_secrets_of_the_environment() -> None:
