@@ -126,8 +126,10 @@ class TimesOut:
     async def run(self) -> SagaReport:
         saga: Saga | None = None
         try:
-            async with asyncio.timeout(0.2), transaction() as saga:
+            async with asyncio.timeout(None) as limit, transaction() as saga:
                 await saga.run(hold_money, OK)
+                # Only now, since the first step may take any time on a busy machine.
+                limit.reschedule(asyncio.get_running_loop().time() + 0.2)
                 await saga.run(hold_stock, CallFaults(forward=("hangs_after",)))
         except TimeoutError:
             assert saga is not None
