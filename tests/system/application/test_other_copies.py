@@ -24,7 +24,10 @@ from countermand import Countermand, SagaRolledBack, compensable
 
 def add(amount):
     stock = Path(os.environ["STOCK_DB"])
-    stock.write_text(str(int(stock.read_text()) + amount))
+    # Replaced as a whole, since the test reads it meanwhile.
+    changed = stock.with_suffix(".new")
+    changed.write_text(str(int(stock.read_text()) + amount))
+    changed.replace(stock)
 
 @dataclass
 class Hold:
