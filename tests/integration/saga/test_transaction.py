@@ -87,8 +87,10 @@ async def test_a_cancel_that_surfaces_as_an_activity_error_is_not_a_bug(runner: 
 
 
 async def test_a_timeout_around_a_transaction_rolls_it_back(runner: SagaRunner) -> None:
-    finished = await runner.run_workflow(TimesOut)
+    async def expire() -> None:
+        await runner.client.get_workflow_handle(runner.started[-1]).signal(TimesOut.expire)
 
-    assert (finished.report.state, len(finished.report.steps)) == (SagaState.COMPENSATED, 2)
-    # On a busy machine, the timeout may come before the second call has reached its provider.
-    assert finished.undone == ([2, 1] if 2 in finished.rows("do") else [1])
+    finished = await runner.run_workflow(TimesOut, acts={"2 do ends": expire})
+
+    assert finished.report.state is SagaState.COMPENSATED
+    assert finished.undone == [2, 1]

@@ -122,14 +122,20 @@ class LaunchesOneOfTwo:
 class TimesOut:
     """Sets a timeout around its transaction, which a step exceeds."""
 
+    def __init__(self) -> None:
+        self._limit = asyncio.timeout(None)
+
+    @workflow.signal
+    def expire(self) -> None:
+        """Let the time run out now. A fixed time would race with the steps on a busy machine."""
+        self._limit.reschedule(asyncio.get_running_loop().time())
+
     @workflow.run
     async def run(self) -> SagaReport:
         saga: Saga | None = None
         try:
-            async with asyncio.timeout(None) as limit, transaction() as saga:
+            async with self._limit, transaction() as saga:
                 await saga.run(hold_money, OK)
-                # Only now, since the first step may take any time on a busy machine.
-                limit.reschedule(asyncio.get_running_loop().time() + 0.2)
                 await saga.run(hold_stock, CallFaults(forward=("hangs_after",)))
         except TimeoutError:
             assert saga is not None

@@ -90,9 +90,12 @@ class SagaRunner:
         """Like ``run``."""
         return await self._run(ScriptedSaga, script, judged_as=script, cancel_at=cancel_at, acts=acts)
 
-    async def run_workflow(self, hand_written: type, *args: object, cancel_at: tuple[str, ...] = ()) -> FinishedSaga:
+    async def run_workflow(
+        self, hand_written: type, *args: object, cancel_at: tuple[str, ...] = (), acts: dict[str, Act] | None = None
+    ) -> FinishedSaga:
         """Run a hand-written workflow that returns its saga's report."""
-        return await self._run(hand_written, *args, judged_as=Script(actions=(), careless=True), cancel_at=cancel_at)
+        judged_as = Script(actions=(), careless=True)
+        return await self._run(hand_written, *args, judged_as=judged_as, cancel_at=cancel_at, acts=acts)
 
     async def start(self, hand_written: type) -> WorkflowHandle[object, object]:
         """Start a hand-written workflow that returns something else."""
