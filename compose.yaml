@@ -141,7 +141,7 @@ services:
       dockerfile: deploy/Dockerfile
       additional_contexts: {application: "${APPLICATION}"}
       args: {PYTHON: "${PYTHON_VERSION:-3.11}"}
-    command: [setup]
+    command: [admin, setup]
     depends_on:
       temporal-namespace: {condition: service_completed_successfully}
     secrets: [COUNTERMAND_AUDIT_KEY, COUNTERMAND_PAYLOAD_KEY]
@@ -227,7 +227,7 @@ services:
   codec:
     <<: *countermand
     profiles: [observe]
-    command: [codec, --host, 0.0.0.0, --port, "8740", --ui, "http://localhost:8233"]
+    command: [admin, codec, --host, 0.0.0.0, --port, "8740", --ui, "http://localhost:8233"]
     env_file: []
     environment:
       COUNTERMAND_SECRETS_FOLDER: /run/secrets

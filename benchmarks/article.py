@@ -10,9 +10,9 @@ from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, StepContext, ToolRefused
 from countermand.saga.model.ids import without_execution
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Guarantees
 
 TAKEN = "taken.example.com"
 """A hostname with an existing record, so that the third step is refused permanently."""

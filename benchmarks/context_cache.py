@@ -40,7 +40,6 @@ from countermand.servers.access.mcp import http_config
 from countermand.servers.access.tokens import token_hash
 from countermand.servers.access.users import Permission, Quotas, Role, User
 from countermand.servers.sessions import TOOL_RULES
-from countermand.settings import Settings
 from countermand.testing.servers import temporal_local
 from order_desk.teams import ORDER_TEAM
 
@@ -232,7 +231,7 @@ async def run(count: int) -> list[Row]:
     async with AsyncExitStack() as stack:
         folder, ports = Path(stack.enter_context(tempfile.TemporaryDirectory())), servers.Ports().with_free_ports()
         (folder / "logs").mkdir()
-        await stack.enter_async_context(run_servers(servers.valkey(Settings(), ports, folder)))
+        await stack.enter_async_context(run_servers(servers.valkey(ports, folder)))
         url = f"redis://127.0.0.1:{ports.redis}/0"
         async with Connection(url) as connection:
             rows = [

@@ -1,6 +1,7 @@
 """The reference article's workflow, written by hand with temporalio only."""
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
@@ -11,7 +12,7 @@ with workflow.unsafe.imports_passed_through():
     from pydantic import BaseModel
 
     from countermand.saga.model.errors import ToolRefused
-    from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
+    from countermand.saga.model.retries import CALL_TIMEOUT
 
 
 class Step(BaseModel):
@@ -81,11 +82,11 @@ async def remove_dns(undo: Undo) -> None:
 ACTIVITIES = [process_payment, refund_payment, provision_server, terminate_server, update_dns, remove_dns]
 
 
-def _retries(policy: CallPolicy, max_attempts: int) -> RetryPolicy:
+def _retries(first_pause: float, attempts: int) -> RetryPolicy:
     return RetryPolicy(
-        initial_interval=policy.initial_interval,
-        maximum_interval=policy.maximum_interval,
-        maximum_attempts=policy.max_attempts or max_attempts,
+        initial_interval=timedelta(seconds=first_pause),
+        maximum_interval=timedelta(seconds=5),
+        maximum_attempts=attempts,
     )
 
 
@@ -98,7 +99,6 @@ class PlainArticle:
         """Place the order."""
         saga = workflow.info().workflow_id
         undos: list[tuple[int, Callable[[Undo], Awaitable[None]]]] = []
-        forward, backward = FORWARD_POLICY, UNDO_POLICY
         try:
             for no, (step, undo) in enumerate(
                 ((process_payment, refund_payment), (provision_server, terminate_server), (update_dns, remove_dns)),
@@ -107,8 +107,8 @@ class PlainArticle:
                 await workflow.execute_activity(
                     step,
                     Step(key=f"{saga}:{no}", order=order),
-                    start_to_close_timeout=forward.start_to_close,
-                    retry_policy=_retries(forward, 3),
+                    start_to_close_timeout=CALL_TIMEOUT,
+                    retry_policy=_retries(0.2, 3),
                 )
                 undos.append((no, undo))
         except ActivityError as error:
@@ -116,8 +116,8 @@ class PlainArticle:
                 await workflow.execute_activity(
                     undo,
                     Undo(key=f"{saga}:{no}", undo_key=f"{saga}:{no}:undo"),
-                    start_to_close_timeout=backward.start_to_close,
-                    retry_policy=_retries(backward, 5),
+                    start_to_close_timeout=CALL_TIMEOUT,
+                    retry_policy=_retries(0.5, 5),
                 )
             return Outcome(status="rolled_back", error=str(error.cause), compensations_executed=len(undos))
         return Outcome(status="completed")

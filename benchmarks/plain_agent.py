@@ -21,7 +21,7 @@ with workflow.unsafe.imports_passed_through():
     from countermand.agents.models.resolve import resolve_model
     from countermand.agents.team.definition import CONFIRMED, tool_schemas
     from countermand.saga.execution.activities import heartbeats
-    from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
+    from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
     from order_desk.pack import DEMO
     from order_desk.teams import ORDER_TEAM
@@ -103,7 +103,7 @@ async def _answer(call: ModelCall, no: int) -> ToolMessage:
         result = await workflow.execute_activity(
             call_tool,
             Call(tool=call["name"], args=call["args"], key=f"{workflow.info().workflow_id}:{no}"),
-            start_to_close_timeout=FORWARD_POLICY.start_to_close,
+            start_to_close_timeout=CALL_TIMEOUT,
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
             retry_policy=RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=3),
         )

@@ -123,7 +123,7 @@ async def installation() -> AsyncGenerator[Installation]:
         endpoints = servers.endpoints_of(settings, ports)
         started = [
             servers.temporal(settings, ports, folder),
-            servers.valkey(settings, ports, folder),
+            servers.valkey(ports, folder),
             servers.world(ports, folder),
         ]
         await stack.enter_async_context(run_servers(*started))

@@ -83,11 +83,6 @@ class Connection:
 
     Raises:
         ValueError: The URL is invalid.
-
-    Example::
-
-        async with Connection("redis://localhost:6379/0") as redis:
-            plugin = CountermandPlugin(tools, cache=ContextCache(redis), feed=Feed(redis))
     """
 
     def __init__(self, url: str, options: ConnectionOptions | None = None, *, cipher: Cipher | None = None) -> None:

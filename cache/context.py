@@ -66,10 +66,6 @@ class ContextCache:
         ttl: Seconds until an unread context expires; reading restarts them.
         near_bytes: Size of the in-process cache.
         encoding: Compression, encryption and size limit. None encrypts with the connection's cipher, if any.
-
-    Example::
-
-        CountermandPlugin(tools, cache=ContextCache(connection, ttl=600))
     """
 
     def __init__(

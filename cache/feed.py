@@ -49,11 +49,6 @@ class Feed:
         max_events: Approximate length of a feed (Redis trims in whole nodes).
         encoding: Compression, encryption and size limit of one event. None encrypts with the connection's cipher,
             if any.
-
-    Example::
-
-        async for event in Feed(connection).tail("chat-7"):
-            print(event)
     """
 
     def __init__(

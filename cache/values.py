@@ -147,12 +147,7 @@ class CacheCounters(Frozen):
 
 
 class Cipher(Protocol):
-    """Authenticated encryption of stored data. Implement it to use your own keys or a KMS.
-
-    Example::
-
-        CountermandPlugin(tools, cipher=Fernet(key))  # from cryptography.fernet
-    """
+    """Authenticated encryption of stored data. Implement it to use your own keys or a KMS."""
 
     def encrypt(self, data: bytes, /) -> bytes:
         """Encrypt and authenticate."""

@@ -13,6 +13,11 @@ from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack
 from countermand.saga.model.errors import ToolRefused as ToolRefused
 from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
+from countermand.saga.model.options import Cost as Cost
+from countermand.saga.model.options import Execution as Execution
+from countermand.saga.model.options import Guarantees as Guarantees
+from countermand.saga.model.options import Monitoring as Monitoring
+from countermand.saga.model.options import Trust as Trust
 from countermand.saga.model.pending import Failed as Failed
 from countermand.saga.model.pending import Pending as Pending
 from countermand.saga.model.plan import Plan as Plan
@@ -36,8 +41,3 @@ from countermand.settings import Settings as Settings
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only
-from countermand.tools.options import Cost as Cost
-from countermand.tools.options import Execution as Execution
-from countermand.tools.options import Guarantees as Guarantees
-from countermand.tools.options import Monitoring as Monitoring
-from countermand.tools.options import Trust as Trust

@@ -283,12 +283,6 @@ class Settings(BaseSettings):
         default=False,
         description="Read unencrypted payloads despite a payload key, while those from before the key are needed.",
     )
-    temporal_program: Annotated[Path, AfterValidator(_absolute)] | None = Field(
-        default=None, description="The path of the `temporal` program that runs the embedded Temporal server."
-    )
-    redis_program: Annotated[Path, AfterValidator(_absolute)] | None = Field(
-        default=None, description="The path of the `valkey-server` or `redis-server` that runs the embedded cache."
-    )
     state_folder: Annotated[Path, AfterValidator(_absolute)] = Field(
         default_factory=_state_folder, description="Folder for the embedded servers' data and logs."
     )

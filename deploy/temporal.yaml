@@ -11,7 +11,7 @@ history.timerProcessorMaxTimeShift:
 # Tenants, and batches, get equal shares of busy workers.
 matching.enableFairness:
   - value: true
-# For 'countermand forget': by default a workflow that has just closed can't be deleted for up to a minute.
+# For 'countermand admin forget': by default a workflow that has just closed can't be deleted for up to a minute.
 history.transferProcessorUpdateAckInterval:
   - value: 1s
 history.visibilityProcessorUpdateAckInterval:

@@ -34,12 +34,7 @@ from countermand.saga.transaction import current_guard, transaction
 
 @workflow.defn(name=PLANNED_SAGA, sandboxed=False)
 class PlannedSaga:
-    """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report.
-
-    Example::
-
-        report = await client.execute_workflow(PlannedSaga.run, plan, id="loan-7", task_queue="orders")
-    """
+    """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report."""
 
     @workflow.run
     async def run(self, plan: Plan) -> SagaReport:

@@ -33,12 +33,6 @@ class Saga:
     Attributes:
         id: The id of its workflow.
         principal: On whose behalf it runs.
-
-    Example::
-
-        async with transaction() as saga:
-            await saga.run(charge, Charge(amount=500))
-        return saga.report()
     """
 
     def __init__(self, guard: Guard) -> None:
@@ -68,10 +62,6 @@ class Saga:
             ToolRefused: The call had no effect, and the saga can continue. ``PolicyRefused`` if it was not even made.
             ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
             SagaFailed: The saga can only be rolled back now.
-
-        Example::
-
-            payment = await saga.run(charge, Charge(amount=500))
         """
 
         async def admit() -> Admitted:
@@ -86,10 +76,6 @@ class Saga:
         Raises:
             ToolRefused: There is no such step, or an irreversible step has run.
             SagaFailed: The saga can only be rolled back now.
-
-        Example::
-
-            await saga.undo_to(1)  # keeps the flight, and cancels the hotel and the car
         """
         await self._guard.saga.undo_to(step_no)
 
@@ -127,8 +113,13 @@ async def transaction(
 
     Example::
 
-        async with transaction(policy=Policy(four_eyes=True), principal=Principal(user="ada")) as saga:
-            await saga.run(charge, Charge(amount=500))
+        @workflow.defn
+        class Trip:
+            @workflow.run
+            async def run(self, flight: Flight) -> SagaReport:
+                async with transaction(principal=Principal(user="ada")) as saga:
+                    await saga.run(reserve_seat, flight)
+                return saga.report()
     """
     executor = Executor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = Guard(executor, policy or Policy(), served_tools(), SessionState())

@@ -1,9 +1,9 @@
 from countermand.saga.model.errors import ToolDeclarationError as ToolDeclarationError
+from countermand.saga.model.options import EffectStatus as EffectStatus
+from countermand.saga.model.options import ListedEffect as ListedEffect
+from countermand.saga.model.options import ToolOptions as ToolOptions
 from countermand.saga.model.pending import Queued as Queued
-from countermand.saga.model.retries import CallPolicy as CallPolicy
 from countermand.saga.model.tool import Declared as Declared
-from countermand.saga.model.tool import EffectStatus as EffectStatus
-from countermand.saga.model.tool import ListedEffect as ListedEffect
 from countermand.saga.model.tool import Tool as Tool
 from countermand.saga.model.types import Effect as Effect
 from countermand.saga.model.types import JsonObject as JsonObject
@@ -11,4 +11,3 @@ from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
 from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.langchain.results import ExternalResult as ExternalResult
 from countermand.tools.langchain.saga_tool import SagaTool as SagaTool
-from countermand.tools.options import ToolOptions as ToolOptions

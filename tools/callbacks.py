@@ -19,13 +19,13 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
 )
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
+from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
-from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.results import (
     Refusals,
     Results,
@@ -122,7 +122,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
         cost = replace(cost, price=_price(price))
     tool = with_options(tool, cost, declared.guarantees or Guarantees(), declared.options)
-    if tool.rejects_late_calls and not by_key:
+    if tool.guarantees.rejects_late_calls and not by_key:
         raise ToolDeclarationError(
             f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
             "no result: let the undo take 'key' or 'call', and annotate its 'result' with '| None'"

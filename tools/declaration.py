@@ -7,12 +7,11 @@ from typing import Literal
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.locks import FIELD
-from countermand.saga.model.retries import UNDO_ATTEMPTS, UNDO_POLICY, CallPolicy
+from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, JsonObject, Principal
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
 from countermand.tools.functions import Callback, Function
-from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 
 _LINKS = frozenset({"url", "urls", "uri"})
 
@@ -22,8 +21,6 @@ def with_options(
 ) -> Tool[ArgsT, ResultT]:
     """Complete a tool that has only its name, models and functions. Raises ``ToolDeclarationError``."""
     _check(tool, cost, options)
-    execution, trust = options.get("execution", Execution()), options.get("trust", Trust())
-    monitoring = options.get("monitoring", Monitoring())
     if isinstance(cost, Cost):
         tool = replace(tool, price=cost.price, purchase=cost.purchase, paid_by=cost.paid_by)
     tool = replace(
@@ -32,28 +29,13 @@ def with_options(
         approval=options.get("approval", "irreversible"),
         outbox=options.get("outbox", False),
         undoes_by_key=guarantees.idempotent,
-        policy=CallPolicy(start_to_close=execution.timeout, max_attempts=execution.max_attempts),
-        undo_policy=_undo_policy(execution),
-        independent_undo=execution.independent_undo,
-        on_failure=execution.on_failure or ("continue" if tool.effect is Effect.READ else "rollback"),
-        parallel=execution.parallel,
-        after=execution.after,
         locks=_lock_templates(tool, options.get("locks", ())),
         once_per=_once_per(tool, options["once_per"]) if "once_per" in options else (),
-        lock_timeout=execution.lock_timeout,
-        provider=execution.provider,
-        max_bytes=execution.max_bytes,
-        **vars(guarantees),
-        **vars(monitoring),
+        guarantees=guarantees,
+        execution=options.get("execution", Execution()),
+        monitoring=options.get("monitoring", Monitoring()),
     )
-    return with_trust(tool, trust)
-
-
-def _undo_policy(execution: Execution) -> CallPolicy:
-    # What is slow to do is usually slow to undo.
-    timeout = execution.undo_timeout or max(execution.timeout, UNDO_POLICY.start_to_close)
-    attempts = execution.undo_attempts or max(execution.max_attempts or 1, UNDO_ATTEMPTS)
-    return UNDO_POLICY.model_copy(update={"start_to_close": timeout, "max_attempts": attempts})
+    return with_trust(tool, options.get("trust", Trust()))
 
 
 def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, options: ToolOptions) -> None:
@@ -137,23 +119,16 @@ def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]
         set(trust.sensitive) if trust.sensitive is not None else _LINKS if tool.effect is Effect.READ else set[str]()
     )
     sensitive = tuple(sorted({field for names in arguments if chosen.intersection(names) for field in names}))
-    tool = replace(
-        tool,
-        argument_ids=trust.argument_ids,
-        result_ids=trust.result_ids,
-        untrusted_output=trust.untrusted_output,
-        trusted_fields=trust.trusted_fields,
-        sensitive=sensitive or trust.sensitive,
-    )
+    tool = replace(tool, trust=replace(trust, sensitive=sensitive or trust.sensitive))
     if not trust.owns:
         return tool
-    kinds = kinds_in(tool.args, tool.argument_ids)
+    kinds = kinds_in(tool.args, tool.trust.argument_ids)
     if unknown := trust.owns.keys() - kinds.values():
         raise ToolDeclarationError(f"{name}: owns names {min(unknown)!r}, but no argument is an id of that kind")
     # Declared, so that a workflow that is given the tool without its schema finds them under their aliases, too.
     checked = {field: kind for field, kind in kinds.items() if kind in trust.owns}
     callbacks = {kind: _callback(kind, function, name) for kind, function in trust.owns.items()}
-    return _with_owns(replace(tool, argument_ids={**tool.argument_ids, **checked}), callbacks)
+    return _with_owns(tool.with_argument_ids(checked), callbacks)
 
 
 def _callback(kind: str, function: Function, name: str) -> Callback:

@@ -8,12 +8,12 @@ from pydantic import BaseModel
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.callbacks import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
-from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.results import Refusals, Results, finished, result_type
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def compensable(
 
         @compensable(undo=lambda result: airline.cancel(result["booking_id"]))
         def book_flight(city: str) -> dict:
-            return airline.book(city)
+            return {"booking_id": airline.book(city)}
     """
     if hasattr(undo, "tool_call_schema"):
         from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``

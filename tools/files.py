@@ -24,10 +24,10 @@ from pydantic import AfterValidator, BaseModel, create_model
 
 from countermand._private_files import make_private_folder
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.types import Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.langchain.saga_tool import error_in, text_of
-from countermand.tools.options import Guarantees
 
 __all__ = ["undoable"]
 
@@ -58,10 +58,6 @@ def undoable(files: T) -> T:
 
     Raises:
         ToolDeclarationError: The tools have no root folder on this machine.
-
-    Example::
-
-        agent = create_deep_agent(model, backend=backend, middleware=[undoable(FilesystemMiddleware(backend=backend))])
     """
     if isinstance(files, Sequence):
         tools = cast("Sequence[BaseTool]", files)

@@ -30,7 +30,7 @@ from countermand.saga.policy.session import SessionState
 from countermand.tools.langchain import catalog
 
 _UNDECLARED = DescribedTool(
-    options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
+    options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
 ).as_tool()
 
 _FIELD = re.compile(r"""\b(\w++)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
@@ -67,15 +67,15 @@ class Reads:
             return
         with self._lock:
             self._unsplit.append((tool, args, result, self._tainted))
-            self._tainted |= tool.untrusted_output
+            self._tainted |= tool.trust.untrusted_output
             if failed:
                 return
-            has_fields = isinstance(result, str) and not tool.untrusted_output
+            has_fields = isinstance(result, str) and not tool.trust.untrusted_output
             returned = owned_ids(tool, _fields_in(str(result)) if has_fields else result)
             self._owned |= dict.fromkeys(returned)
             # An id that a call only repeats does not show that ids of its kind come from tools.
             self._kinds |= {id_.partition("/")[0] for id_ in {*returned} - {*used_ids(tool, args)}}
-            if not tool.untrusted_output:
+            if not tool.trust.untrusted_output:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
 
     def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
@@ -89,7 +89,7 @@ class Reads:
                 for field, kind, id_ in id_fields(tool, args)
                 if kind in self._kinds and not any(_contains(text, id_) for text in self._texts)
             }
-        return replace(tool, argument_ids={**guessed, **tool.argument_ids}) if guessed else tool
+        return tool.with_argument_ids(guessed) if guessed else tool
 
     def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:
         """Note the messages that are new.
@@ -132,7 +132,7 @@ class Reads:
 
     def _split_for(self, tools: Sequence[AnyTool]) -> bool:
         """Bring the passages up to date, and return True, if one of the tools has sensitive arguments."""
-        needed = any(tool.sensitive is not None for tool in tools)
+        needed = any(tool.trust.sensitive is not None for tool in tools)
         while needed and self._unsplit:
             source, given, result, tainted = self._unsplit.popleft()
             self._passages += passages_of(source, given, result, self._passages, tainted=tainted)
@@ -148,7 +148,10 @@ class Reads:
         reliable = message.status == "success" and args is not None and len(tools) == 1
         for tool in tools:
             self.add(
-                tool if reliable else replace(tool, trusted_fields=()), args, result, failed=message.status == "error"
+                tool if reliable else replace(tool, trust=replace(tool.trust, trusted_fields=())),
+                args,
+                result,
+                failed=message.status == "error",
             )
 
 

@@ -121,7 +121,7 @@ class CallScope:
         planned = transaction.options.dry_run and is_simulated(args)
         if planned or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._checked(task, tool), invocation, args, excused=self.may_continue)
-        elif tool.untrusted_output:
+        elif tool.trust.untrusted_output:
             transaction.apply_options()
             transaction.reads.read_untrusted = True
         try:
@@ -170,13 +170,13 @@ class CallScope:
             tool.name in policy.ruled_tools or (policy.tools is not None and tool.name not in policy.tools)
         )
         parameters = tool.definition.parameters
-        guarded = declared.approval == "always" or any(declared.argument_ids.values())
+        guarded = declared.approval == "always" or any(declared.trust.argument_ids.values())
         needs_step = tool.definition.on_worker or bool(parameters.keys | parameters.contexts)
         return declared.effect is not Effect.READ or ruled or guarded or needs_step
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
         """Whether the guard has to judge a read. A saga that was resumed knows of reads that this process does not."""
-        if tool.sensitive is None or self._calling_tool():
+        if tool.trust.sensitive is None or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
         return (seen.tainted or self.transaction.remote.started) and bool(untrusted_values(tool, args, seen.passages))

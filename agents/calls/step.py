@@ -461,7 +461,7 @@ def _recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Jso
             **{name: given[name] for name in fields if name in given and given[name] is not fields[name].default}
         )
     recorded = stored_arguments(args)
-    if why := over_limit("arguments", json_bytes(recorded), tool.max_bytes):
+    if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
         raise PolicyRefused("schema", why)
     return recorded
 

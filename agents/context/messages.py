@@ -179,11 +179,6 @@ class Compaction(Frozen):
     Attributes:
         replaced: How many of the earlier turns' messages the summary replaces.
         summary: The text that replaces them.
-
-    Example::
-
-        if turn.compaction.replaced:
-            print(turn.compaction.summary)
     """
 
     replaced: int = 0

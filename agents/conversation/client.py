@@ -86,13 +86,7 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Chat:
-    """A client's view of one session.
-
-    Example::
-
-        chat = Chat(client=client, task_queue="countermand", session="ada", model="openai:gpt-5", team=team)
-        turn = await chat.result(await chat.say(Say(text="Lend me Dune")))
-    """
+    """A client's view of one session."""
 
     client: Client
     task_queue: str

@@ -134,7 +134,7 @@ def plan_script_tool(*tools: SagaTool) -> SagaTool:
 
     Example::
 
-        agent = create_agent(model, [quote, book, plan_script_tool(quote, book)])
+        agent = sagas.wrap(create_agent(model, [book_flight, plan_script_tool(book_flight)]))
     """
     if not tools or not all(hasattr(tool, "definition") for tool in tools):
         raise ToolDeclarationError("pass the tools that a script may call, each declared, as with @read_only")
@@ -199,7 +199,7 @@ class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
 
     Example::
 
-        agent = create_agent(model, tools, middleware=[KeepOpenMiddleware()], checkpointer=saver)
+        agent = create_agent(model, [book_flight], middleware=[KeepOpenMiddleware()], checkpointer=InMemorySaver())
         agent = sagas.wrap(agent, keep_open=timedelta(minutes=15))
     """
 

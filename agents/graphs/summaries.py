@@ -40,7 +40,8 @@ class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
 
     Example::
 
-        agent = create_agent(model, tools, middleware=[LedgerSummaryMiddleware(model, trigger=("tokens", 50_000))])
+        summaries = LedgerSummaryMiddleware(model, trigger=("tokens", 50_000))
+        agent = sagas.wrap(create_agent(model, [book_flight], middleware=[summaries]))
     """
 
     def __init__(self, model: str | BaseChatModel, **options: Any) -> None:  # noqa: ANN401 - LangChain's

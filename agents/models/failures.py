@@ -12,12 +12,7 @@ from countermand.saga.model.retries import parse_retry_after
 
 
 class ModelUnavailable(CountermandError):
-    """The model is unknown, its file is invalid, or its package or key is missing; the message says how to fix it.
-
-    Example::
-
-        raise ModelUnavailable(f"unknown persona {name!r}: choose careful or careless")
-    """
+    """The model is unknown, its file is invalid, or its package or key is missing; the message says how to fix it."""
 
 
 _TEMPORARY = {408, 409, 425, 429}

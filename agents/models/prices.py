@@ -27,10 +27,6 @@ class ModelPrice(Frozen):
         cache_read: The price of tokens read from the provider's cache; by default ``input``.
         cache_write: The price of tokens written to that cache; by default ``input``.
         currency: The ISO 4217 code, in lower case.
-
-    Example::
-
-        CountermandPlugin(tools, prices={"openai:gpt-5": ModelPrice(input=Decimal("1.25"), output=Decimal(10))})
     """
 
     input: Decimal = Field(ge=0)

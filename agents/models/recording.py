@@ -32,12 +32,6 @@ class Recording(Frozen):
     Attributes:
         said: The user's messages.
         steps: The model's answers, as a script.
-
-    Example::
-
-        recording = Recording.from_messages(json.loads(Path("support-call.json").read_text()))
-        agent = sagas.wrap(create_agent(recording.model, tools))
-        check(agent, *recording.said, state=shop.orders)
     """
 
     said: tuple[str, ...]
@@ -52,10 +46,6 @@ class Recording(Frozen):
 
         Raises:
             ValueError: A message is invalid, or none is an answer to a user.
-
-        Example::
-
-            recording = Recording.from_messages(agent.get_state(thread).values["messages"])
         """
         said: list[str] = []
         steps: list[ScriptStep] = []
@@ -73,12 +63,7 @@ class Recording(Frozen):
         return ScriptedModel(steps=self.steps, source="the recording")
 
     async def play(self, graph: Runnable[Any, Any]) -> list[BaseMessage]:
-        """Send the user's messages to a graph that uses ``model``, on a new thread, and return the conversation.
-
-        Example::
-
-            messages = await recording.play(sagas.wrap(create_agent(recording.model, tools)))
-        """
+        """Send the user's messages to a graph that uses ``model``, on a new thread, and return the conversation."""
         thread: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex}}
         messages: list[BaseMessage] = []
         for text in self.said:

@@ -111,7 +111,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
     if await was_stopped(client, await describe_workflow(client, f"{SWARM}{batch_id}")):
         raise SwarmConflict(
             f"batch {batch_id!r} was running in a backup that was restored, so any of its lines may have run: find "
-            "them with 'countermand reconcile', and run the others as another --batch"
+            "them with 'countermand saga reconcile', and run the others as another --batch"
         )
     while True:
         run = await newest_run(client, batch_id)

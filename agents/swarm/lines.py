@@ -196,7 +196,11 @@ def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
     A capture without a known result took the held amount if its undo had something to refund. If the refund of a
     capture failed, the undo of its hold may still have returned the money.
     """
-    moves = {step.tool: tool.money for step in result.saga.steps if (tool := tools.find(step.tool)) and tool.money}
+    moves = {
+        step.tool: tool.monitoring.money
+        for step in result.saga.steps
+        if (tool := tools.find(step.tool)) and tool.monitoring.money
+    }
     amounts = {name: deque(_amounts(result, tools.named(name))) for name in moves}
     held = next((amounts[name][-1] for name in reversed(moves) if moves[name] == "hold" and amounts[name]), None)
     hold_undone = any(

@@ -50,11 +50,6 @@ class LineReport(Frozen):
         text: The answer to the line's request.
         ending: How the line ended.
         saga: The report of its saga.
-
-    Example::
-
-        for line in sagas.run_batch(Path("trips.csv"), idempotency_key="monday"):
-            print(line.number, line.ending, line.text)
     """
 
     number: int

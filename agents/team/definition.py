@@ -42,12 +42,7 @@ TRANSFER = "transfer_to_"
 
 
 class ChatModel(Protocol):
-    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class.
-
-    Example::
-
-        model: ChatModel = init_chat_model("openai:gpt-5", timeout=30)
-    """
+    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class."""
 
     def get_name(self) -> str:
         """The name of its class."""
@@ -86,10 +81,6 @@ class Agent(Frozen):
             stays in its process, so the worker needs the team too: ``Pack(..., teams={...})``.
         limits: Limits on this agent's calls in one saga, by tool.
         keep_open: Gives it the tool ``keep_open``, which keeps the saga open this long for the next message.
-
-    Example::
-
-        Agent(name="clerk", instructions="Lend books, then call commit.", tools=("find_book", "lend_book"))
     """
 
     name: AgentName
@@ -120,10 +111,6 @@ class ServedGraph(Frozen):
         name: The graph's name.
         task_queue: The application's task queue.
         lease: How long a call whose worker has died waits for another one.
-
-    Example::
-
-        served = sagas.serve(agent, name="travel").graph
     """
 
     name: str = Field(pattern=ID_PATTERN)
@@ -146,10 +133,6 @@ class Team(Frozen):
         keep_open: How long uncommitted effects wait for the next message. By default they are undone with their turn.
         model_budgets: How many tokens and how much money its model calls may use.
         max_model_calls: A turn that needs more model calls is rolled back.
-
-    Example::
-
-        Team(agents=(reception, billing), policy=Policy(approvals={"charge": "always"}))
     """
 
     agents: tuple[Agent, ...] = Field(max_length=20)

@@ -48,10 +48,6 @@ class FaultSwitch(Frozen):
         label: What fails.
         consequence: What the user will see as a result.
         on: Whether it is switched on.
-
-    Example::
-
-        FaultSwitch(name="card", label="The card is declined", consequence="The seat is released.", on=False)
     """
 
     name: str
@@ -66,10 +62,6 @@ class SimulatorState(Frozen):
     Attributes:
         faults: The available faults.
         held: What the providers hold, in words by kind; an empty text means nothing.
-
-    Example::
-
-        SimulatorState(faults=(), held={"Money": "25.00 USD", "Seats": ""})
     """
 
     faults: tuple[FaultSwitch, ...]
@@ -77,13 +69,7 @@ class SimulatorState(Frozen):
 
 
 class Simulator(Protocol):
-    """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached.
-
-    Example::
-
-        for fault in (await simulator.read()).faults:
-            await simulator.switch(fault.name, on=False)
-    """
+    """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached."""
 
     @property
     def replies(self) -> Mapping[str, str]:
@@ -134,10 +120,6 @@ class Pack(Toolset):
 
     Raises:
         ToolDeclarationError: Two different tools, teams or kinds of models have the same name.
-
-    Example::
-
-        PACK = Pack(find_book, lend_book, teams={"library": Team(agents=(LIBRARIAN,))})
     """
 
     def __init__(
@@ -205,10 +187,6 @@ def load_tools(names: str = "") -> Pack:
 
     Raises:
         ToolDeclarationError: A name can't be imported or is not a toolset, or two toolsets conflict.
-
-    Example::
-
-        tools = load_tools("shop.tools:TOOLS")
     """
     sources = {name.strip(): _VARIABLE for name in names.split(",") if name.strip()}
     for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: entry.name == _FALLBACK):
@@ -260,10 +238,6 @@ def load_team(chosen: str | None, tools: Pack) -> Team:
 
     Raises:
         TeamInvalid: The team is unknown or invalid, or uses a tool that is not loaded.
-
-    Example::
-
-        team = load_team("team.yaml", load_tools("library:PACK"))
     """
     team = tools.default_team() if chosen is None else tools.teams.get(chosen) or _read(Path(chosen), tools.teams)
     for agent in team.agents:

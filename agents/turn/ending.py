@@ -15,10 +15,6 @@ class Ending(StrEnum):
         COMPENSATED: It was rolled back, and every effect is known to be gone.
         NEEDS_ATTENTION: Effects may remain, and a person has to decide.
         OPEN: Its saga waits for the next message.
-
-    Example::
-
-        booked = chat.say("A flight to Oslo").ending is Ending.COMMITTED
     """
 
     COMMITTED = "committed"

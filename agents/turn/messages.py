@@ -45,10 +45,6 @@ class ThreadState(Frozen):
         digest: That of the checkpoint's copy in the cache.
         messages: How many of the conversation's messages the checkpoint has seen.
         values: The graph's output besides its messages, as far as it fits into 100 kB.
-
-    Example::
-
-        structured = turn.thread.values["structured_response"]
     """
 
     checkpoint: str = ""
@@ -113,11 +109,6 @@ class TurnResult(Frozen):
         no_effect: Whether it committed without a lasting effect.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
-
-    Example::
-
-        turn = sagas.chat(team).say("Lend me Dune")
-        print(turn.ending, turn.text)
     """
 
     session: str | None

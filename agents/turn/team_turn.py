@@ -97,7 +97,9 @@ class TeamTurn:
         self._sent: list[Calls] = []
         self._results: list[Results] = []
         served = served_tools()
-        guard.follows_values = any(served[name].sensitive is not None for name in turn.team.tools if name in served)
+        guard.follows_values = any(
+            served[name].trust.sensitive is not None for name in turn.team.tools if name in served
+        )
         guard.remember_message(turn.text, with_files=bool(turn.attachments))
 
     @property
@@ -293,7 +295,7 @@ def _depends_on(action: _Action, refused: ModelCall) -> bool:
         # A commit or a handover relies on everything before it.
         return not isinstance(action, ToolMessage)
     tool, other = action.call.tool, served_tools().get(refused["name"])
-    if tool.effect is Effect.IRREVERSIBLE or refused["name"] in {*tool.after, tool.paid_by}:
+    if tool.effect is Effect.IRREVERSIBLE or refused["name"] in {*tool.execution.after, tool.paid_by}:
         return True
     if tool.effect is Effect.READ:
         return False
@@ -320,4 +322,4 @@ def _may_overlap(earlier: _Action, later: _Action) -> bool:
     if not (isinstance(earlier, Admitted) and isinstance(later, Admitted)):
         return False
     first, second = earlier.step.tool, later.step.tool
-    return first.parallel and second.parallel and first.name not in second.after
+    return first.execution.parallel and second.execution.parallel and first.name not in second.execution.after

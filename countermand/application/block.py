@@ -17,14 +17,7 @@ from countermand.tools.langchain.saga_tool import block_scope, current_scope
 
 
 class TransactionBlock:
-    """A context manager, sync and async, for one use; see ``Countermand.transaction``.
-
-    Example::
-
-        with sagas.transaction() as saga:
-            book_flight("Oslo")
-        print(saga.id, saga.report)
-    """
+    """A context manager, sync and async, for one use; see ``Countermand.transaction``."""
 
     def __init__(
         self, begin: Callable[[TransactionOptions], Transaction], options: TransactionOptions, key: str | None = None

@@ -86,7 +86,7 @@ class Countermand:
     Example::
 
         sagas = Countermand()
-        agent = sagas.wrap(create_agent(model, [search, book_flight]))
+        agent = sagas.wrap(create_agent(model, [book_flight]))
     """
 
     def __init__(
@@ -164,7 +164,10 @@ class Countermand:
 
         Example::
 
-            agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
+            policy = Policy(limits=Limits(tools={"book_flight": Limit(count=2)}))
+            agent = sagas.wrap(create_agent(model, [book_flight]), policy=policy)
+            state = agent.invoke({"messages": ["A flight to Oslo"]})
+            assert sagas.report(state).state == "committed"
         """
         options = TransactionOptions(
             principal,
@@ -187,10 +190,6 @@ class Countermand:
 
         Raises:
             TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
-
-        Example::
-
-            report = sagas.report(agent.invoke({"messages": ["A flight to Oslo"]}))
         """
         if not isinstance(state := getattr(result, "value", result), RunResult):
             raise TypeError(
@@ -208,10 +207,6 @@ class Countermand:
 
         Raises:
             ValueError: The graph has no checkpointer, or the config names no thread.
-
-        Example::
-
-            report = sagas.thread_report(agent, {"configurable": {"thread_id": "1"}})
         """
         return SyncCaller(self._running_engine().submit, partial(self._report_of, Thread.of(graph, config))).wait()
 
@@ -221,10 +216,6 @@ class Countermand:
         Args:
             graph: The wrapped graph, with its checkpointer.
             config: The thread.
-
-        Example::
-
-            report = await sagas.athread_report(agent, {"configurable": {"thread_id": "1"}})
         """
         submit = self._running_engine().submit
         return await AsyncCaller(submit, partial(self._report_of, Thread.of(graph, config))).wait()
@@ -261,9 +252,10 @@ class Countermand:
 
         Example::
 
-            with sagas.transaction(principal=Principal(user="u42")):
+            with sagas.transaction(principal=Principal(user="u42")) as saga:
                 book_flight("Oslo")
-                agent.invoke({"messages": ["A hotel in Oslo"]})
+                book_flight("Bergen")
+            assert saga.report.state == "committed"
         """
         options = TransactionOptions(principal, policy, on_refusal, keep_open, dry_run=dry_run)
         return TransactionBlock(self._begin, options, idempotency_key)
@@ -286,7 +278,8 @@ class Countermand:
 
         Example::
 
-            sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
+            turn = sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
+            assert turn.ending == "committed"
         """
         from countermand.agents.serving.state import as_chat_graph
         from countermand.application.host import GraphHost
@@ -301,12 +294,7 @@ class Countermand:
         return team
 
     def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
-        """Return the team that ``serve`` would return, and leave its turns to the processes that serve the graph.
-
-        Example::
-
-            sagas.chat(sagas.describe(agent, name="travel")).say("A flight to Oslo")
-        """
+        """Return the team that ``serve`` would return, and leave its turns to the processes that serve the graph."""
         served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
         options = wrapping.options if wrapping else TransactionOptions()
         policy, budgets = policy or options.policy or Policy(), options.budgets or ModelBudgets()
@@ -334,7 +322,9 @@ class Countermand:
 
         Example::
 
-            turn = Countermand(LIBRARY).chat(model="openai:gpt-5").say("Lend me Dune")  # or: await ….asay(…)
+            clerk = Agent(name="clerk", instructions="Book, then commit.", tools=("book_flight",), model=model)
+            turn = await sagas.chat(Team(agents=(clerk,))).asay("A flight to Oslo")
+            print(turn.ending, turn.text)
         """
         from countermand.agents.conversation.client import Chat
         from countermand.application.conversation import Conversation
@@ -370,8 +360,9 @@ class Countermand:
 
         Example::
 
-            plan = Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),))
-            report = sagas.run_plan(plan, idempotency_key="loan-7")
+            plan = Plan(steps=(PlannedStep(tool="book_flight", args={"city": "Oslo"}),))
+            report = await sagas.arun_plan(plan, idempotency_key="trip-7")
+            assert report.state == "committed"
         """
         from countermand.runtime.client import options_of
         from countermand.saga.planned import execute_plan
@@ -407,7 +398,9 @@ class Countermand:
 
         Example::
 
-            lines = sagas.run_batch(["Lend me Dune", "Lend me Emma"], idempotency_key="monday")
+            team = sagas.serve(agent, name="batches")
+            for line in sagas.run_batch(["A flight to Oslo"], team=team, idempotency_key="monday"):
+                print(line.number, line.ending, line.text)
         """
         from countermand.agents.swarm.client import batch_of_request
         from countermand.agents.swarm.lines import split_into_pages
@@ -438,10 +431,6 @@ class Countermand:
 
         Raises:
             CountermandError: No saga has this id.
-
-        Example::
-
-            if sagas.lookup("loan-7").state is SagaState.COMMITTED: ...
         """
         return (await read_saga(await self.client(), saga_id)).as_report()
 
@@ -459,7 +448,10 @@ class Countermand:
 
         Example::
 
-            report = sagas.revoke("loan-7", by="grace", reason="lent twice")
+            with sagas.transaction() as saga:
+                book_flight("Oslo")
+            report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
+            assert report.state == "compensated"
         """
         actor = f"operator:{checked_id('by', by)}"
         client = await self.client()
@@ -478,10 +470,6 @@ class Countermand:
 
         Raises:
             TemporalUnreachable: The connection failed.
-
-        Example::
-
-            report = await settled(await sagas.client(), report)
         """
         engine = self._running_engine()
         return await AsyncCaller(engine.submit, lambda _: engine.client()).wait()

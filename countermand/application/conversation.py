@@ -16,13 +16,7 @@ _LOOK_EVERY = 2.0
 
 
 class Conversation:
-    """A session with a team or a graph; see ``Countermand.chat``. Any process can continue it by its ``session``.
-
-    Example::
-
-        turn = sagas.chat(team).say("Lend me Dune")
-        print(turn.ending, turn.text)
-    """
+    """A session with a team or a graph; see ``Countermand.chat``. Any process can continue it by its ``session``."""
 
     def __init__(
         self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None, *, is_named: bool
@@ -47,10 +41,6 @@ class Conversation:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
             IdempotencyError: The key was used for another message.
             ValueError: There is a key, but the conversation was begun without a ``session``.
-
-        Example::
-
-            turn = await conversation.asay("Refund this", files=[Path("receipt.png")], idempotency_key="request-17")
         """
         if idempotency_key is not None and not self._is_named:
             raise ValueError(

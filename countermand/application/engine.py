@@ -201,7 +201,7 @@ class ApplicationEngine(Engine):
                 self.prices, self.model_rate, self.checkpoints = plugin.prices, plugin.model_rate, plugin.checkpointer
                 self.options = await asyncio.to_thread(self._read_options)
                 self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
-                if not self._role.is_worker:  # A worker may start before 'countermand setup' has run.
+                if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
                     await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)
@@ -264,5 +264,5 @@ async def _check_namespace(client: Client) -> None:
         if error.status is not RPCStatusCode.INVALID_ARGUMENT:
             raise
         raise CountermandError(
-            f"the namespace {client.namespace!r} is not prepared for sagas: run 'countermand setup' once"
+            f"the namespace {client.namespace!r} is not prepared for sagas: run 'countermand admin setup' once"
         ) from error

@@ -52,14 +52,14 @@ _GROUPS = {
     name: group
     for title, names in (
         ("Run agents", "chat swarm web"),
-        ("Inspect and decide", "saga approvals audit recover reconcile forget"),
+        ("Inspect and decide", "saga approvals audit"),
         ("Develop and test", "check replay agents"),
-        ("Run servers", "up down worker setup doctor restore upgrade token cache codec"),
+        ("Run servers", "up down worker doctor upgrade cache admin"),
     )
     for group in [Group.create_ordered(title)]
     for name in names.split()
 }
-_EXTRAS = {"web": "web", "codec": "web", "cache": "mcp"}
+_EXTRAS = {"web": "web", "admin codec": "web", "cache": "mcp"}
 """The extra that a command needs, if any."""
 
 # The help texts are here so that the overview does not import the commands.
@@ -78,22 +78,6 @@ for _place, _help in (
         """Show chats, sagas, approvals and swarms on a web page.
 
         Example: countermand web
-        """,
-    ),
-    (
-        "token:token",
-        """Create a static token for a script or a person. The file of users gets only its hash.
-
-        Example: countermand token ada --role approver >> users.yaml
-        """,
-    ),
-    (
-        "cluster:forget",
-        """Erase a user's conversations and sagas for good; their orders can no longer be revoked.
-
-        The audit log stays verifiable. Exit codes: 0 erased; 1 a saga of the user has not ended, or an error.
-
-        Example: countermand forget ada --tenant acme
         """,
     ),
     (
@@ -121,7 +105,7 @@ for _place, _help in (
     ),
     (
         "saga:saga",
-        """List and show sagas, revoke committed ones, and resolve steps that could not be undone.
+        """List, show and revoke sagas; resolve, recover and reconcile what they left behind.
 
         Example: countermand saga show chat-1a2b3c4d/t2
         """,
@@ -138,13 +122,6 @@ for _place, _help in (
         """List tool calls that wait for approval; grant or refuse them.
 
         Example: countermand approvals grant chat-1a2b3c4d/t2:3
-        """,
-    ),
-    (
-        "recovery:recover",
-        """Undo what terminated or timed-out sagas left behind. The janitor does this automatically.
-
-        Example: countermand recover --saga chat-1a2b3c4d/t2
         """,
     ),
     (
@@ -165,17 +142,6 @@ for _place, _help in (
         """,
     ),
     (
-        "recovery:reconcile",
-        """Compare the providers' records with the sagas. Changes nothing without --repair.
-
-        Finds effects without a saga, missing effects, different amounts, and undos that were reported but did not
-        happen. Exits with 4 if there are any. --repair starts recoveries, and holds everything else for an operator to
-        decide with 'countermand saga resolve'.
-
-        Example: countermand reconcile --json
-        """,
-    ),
-    (
         "check:check",
         """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
 
@@ -185,12 +151,10 @@ for _place, _help in (
         """,
     ),
     (
-        "cluster:setup",
-        """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
+        "cluster:admin",
+        """Administer a cluster: set it up, declare a restore, create tokens, erase a user, or decrypt payloads.
 
-        It also trusts the first COUNTERMAND_AUDIT_KEY. The command can be repeated safely.
-
-        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand setup
+        Example: countermand admin setup
         """,
     ),
     (
@@ -203,26 +167,10 @@ for _place, _help in (
         """,
     ),
     (
-        "cluster:restore",
-        """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
-
-        It also stops running turns and swarms, and signs the gap in the audit log. It can be repeated.
-
-        Example: countermand restore --by grace
-        """,
-    ),
-    (
         "cluster:upgrade",
         """Move to a new version of the workers: check what it could not undo, then activate it.
 
         Example: countermand upgrade check
-        """,
-    ),
-    (
-        "codec:codec",
-        """Decrypt payloads for Temporal's web UI and command line.
-
-        Example: countermand codec
         """,
     ),
     (
@@ -281,8 +229,8 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
 
 def _parse(given: list[str]) -> tuple[Callable[..., object], BoundArguments]:
     """Import the command that the arguments name, and bind them."""
-    extra = _EXTRAS.get(given[0]) if given else None
-    with needs_extra(extra, f"'countermand {given[0]}'") if extra else nullcontext():
+    name = next((name for name in _EXTRAS if given[: len(name.split())] == name.split()), None)
+    with needs_extra(_EXTRAS[name], f"'countermand {name}'") if name else nullcontext():
         command, bound, _ = app.parse_args(given, exit_on_error=False, print_error=False)
     return command, bound
 

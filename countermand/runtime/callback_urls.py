@@ -20,10 +20,6 @@ def callback_url(key: str, settings: Settings | None = None) -> str:
 
     Raises:
         ToolRefused: One of these is missing. So call this before the request.
-
-    Example::
-
-        job = printer.submit(order, notify=callback_url(call.key))
     """
     settings = settings or Settings()
     secret = settings.callback_secret.get_secret_value()

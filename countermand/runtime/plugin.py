@@ -74,8 +74,10 @@ class CountermandPlugin(SimplePlugin):
 
     Example::
 
-        client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(Toolset(charge, ship))])
-        await Worker(client, task_queue="orders", workflows=[Order]).run()
+        plan = Plan(steps=(PlannedStep(tool="book_flight", args={"city": "Oslo"}),))
+        client = await Client.connect(address, plugins=[CountermandPlugin(Toolset(book_flight))])
+        async with Worker(client, task_queue="orders"):
+            report = await client.execute_workflow(PlannedSaga.run, plan, id="trip-8", task_queue="orders")
     """
 
     def __init__(

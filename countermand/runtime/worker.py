@@ -148,7 +148,7 @@ def queue_of_provider(task_queue: str, provider: str) -> str:
 
 def providers_of(tools: Iterable[AnyTool]) -> list[str]:
     """The providers that tools name, sorted."""
-    return sorted({tool.provider for tool in tools if tool.provider is not None})
+    return sorted({tool.execution.provider for tool in tools if tool.execution.provider is not None})
 
 
 class ProviderQueues(Interceptor):
@@ -165,8 +165,8 @@ class ProviderQueues(Interceptor):
     def __init__(self, task_queue: str, tools: Iterable[AnyTool], calls: Priority) -> None:
         self._routes: dict[str, tuple[str, Priority]] = {}
         for tool in tools:
-            if tool.provider is not None:
-                queue = queue_of_provider(task_queue, tool.provider)
+            if tool.execution.provider is not None:
+                queue = queue_of_provider(task_queue, tool.execution.provider)
                 self._routes |= {tool.name: (queue, calls), price_name(tool): (queue, calls)}
                 self._routes |= {name: (queue, UNDO) for name in (tool.undo_name, probe_name(tool)) if name}
 

@@ -58,10 +58,6 @@ class TracingPlugin(SimplePlugin):
     """Traces every turn and every saga: pass it to ``Client.connect`` after ``CountermandPlugin``.
 
     The global tracer provider must come from ``temporalio.contrib.opentelemetry.create_tracer_provider``.
-
-    Example::
-
-        client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(tools), TracingPlugin()])
     """
 
     def __init__(self) -> None:

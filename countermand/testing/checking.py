@@ -56,10 +56,6 @@ class Trial(Frozen):
         remains: How the providers' state differs afterwards, and the effects that the saga left to a person.
         verified: Whether each effect was seen to come and go; None if there was none to undo.
         fix: What would close the gap; empty if there is none.
-
-    Example::
-
-        gaps = [(trial.step, trial.fault, trial.fix) for trial in report.trials if trial.fix]
     """
 
     step: str
@@ -75,10 +71,6 @@ class CheckReport(Frozen):
     Attributes:
         trials: The runs, in order.
         undeclared: The tools that ran outside the saga, and are not listed as reads.
-
-    Example::
-
-        print(check(agent, "A flight to Oslo", state=airline.bookings))
     """
 
     trials: tuple[Trial, ...]
@@ -108,13 +100,7 @@ class CheckReport(Frozen):
 
 
 class CheckFailed(AssertionError):
-    """``check`` has found a gap. Its text is the table of the ``report``.
-
-    Example::
-
-        with pytest.raises(CheckFailed) as failed:
-            check(agent, "A flight to Oslo", state=airline.bookings)
-    """
+    """``check`` has found a gap. Its text is the table of the ``report``."""
 
     def __init__(self, report: CheckReport) -> None:
         super().__init__(f"\n{report}")
@@ -153,8 +139,7 @@ async def acheck(
 
     Example::
 
-        def test_nothing_remains():
-            check(app.agent, "A flight and a hotel in Oslo", state=agency.bookings)
+        check(agent, "A flight to Oslo", state=airline.bookings, faults=[Fault.REFUSAL])
     """
     if not messages or isinstance(subject, Countermand) != all(map(callable, messages)):
         raise TypeError("pass a graph and its messages, or a Countermand and functions that use it")
@@ -406,7 +391,7 @@ def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
                 faults = [Fault.LOST_ANSWER, Fault.REPEATED_REQUEST]
                 faults = faults if tool.outbox else [Fault.REFUSAL, *faults]
             for fault in [Fault.REFUSAL] if pivoted and not write.is_irreversible else faults:
-                if fault is not Fault.REPEATED_REQUEST or tool.idempotent:
+                if fault is not Fault.REPEATED_REQUEST or tool.guarantees.idempotent:
                     yield (
                         f"{number} {describe_call(tool.name, write.args)}",
                         FaultPoint(fault, tool.name, write.earlier),

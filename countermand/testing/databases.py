@@ -8,12 +8,7 @@ from countermand.tools.sql.rows import Rows
 
 
 async def database_rows(database: Database) -> dict[str, object]:
-    """Return all rows of all tables except Countermand's, by table and primary key.
-
-    Example::
-
-        check(agent, "Lend me Dune", state=lambda: database_rows(LIBRARY))
-    """
+    """Return all rows of all tables except Countermand's, by table and primary key."""
     return await database.run(_all_rows)
 
 

@@ -37,12 +37,6 @@ class SagaEnv:
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
         started: The ids of the workflows that ``replay`` checks.
-
-    Example::
-
-        async def test_a_loan_commits(saga_env: SagaEnv) -> None:
-            report = await saga_env.run_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
-            assert report.state is SagaState.COMMITTED
     """
 
     client: Client
@@ -56,12 +50,7 @@ class SagaEnv:
         return SagaOptions(visibility=self.visibility)
 
     def new_id(self, kind: str = "saga") -> str:
-        """Return a new workflow id that begins with ``kind``. ``replay`` checks that workflow's history.
-
-        Example::
-
-            workflow_id = saga_env.new_id("order")
-        """
+        """Return a new workflow id that begins with ``kind``. ``replay`` checks that workflow's history."""
         name = f"{kind}-{uuid.uuid4().hex[:12]}"
         self.started.append(name)
         return name
@@ -74,11 +63,6 @@ class SagaEnv:
         Args:
             steps: The calls in order; those in a tuple run in parallel.
             run_timeout: When Temporal times the workflow out, to test recovery.
-
-        Example::
-
-            handle = await saga_env.start_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
-            await handle.cancel()
         """
         plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=self.options)
         return await self.client.start_workflow(
@@ -86,24 +70,13 @@ class SagaEnv:
         )
 
     async def run_plan(self, *steps: Steps) -> SagaReport:
-        """Run the steps as ``start_plan`` does, and return the saga's report, even after a rollback.
-
-        Example::
-
-            report = await saga_env.run_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
-        """
+        """Run the steps as ``start_plan`` does, and return the saga's report, even after a rollback."""
         return await (await self.start_plan(*steps)).result()
 
     async def start_turn(
         self, text: str, *, model: str = "stub", team: Team | None = None, tenant: str = "default"
     ) -> WorkflowHandle[GraphTurn, TurnResult]:
-        """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``.
-
-        Example::
-
-            handle = await saga_env.start_turn("Lend me Dune", model="script:loan.yaml")
-            turn = await handle.result()
-        """
+        """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``."""
         turn = TurnInput(
             text=text,
             model=model,
@@ -121,10 +94,6 @@ class SagaEnv:
             model: A name that ``--model`` accepts.
             team: By default the first team of the loaded packs.
             tenant: The tenant that it belongs to.
-
-        Example::
-
-            turn = await saga_env.chat(model="script:loan.yaml").say("Lend me Dune")
         """
         session = self.new_id("session")
         return Talk(
@@ -150,11 +119,6 @@ class Talk:
 
     Attributes:
         chat: The client of its session.
-
-    Example::
-
-        talk = saga_env.chat(model="script:loan.yaml")
-        turn = await talk.say("Lend me Dune")
     """
 
     chat: Chat
@@ -166,21 +130,11 @@ class Talk:
             text: The user's message.
             confirmed: Confirm the request in advance, as ``chat --yes`` does.
             idempotency_key: A message that is sent again with the same key runs only once.
-
-        Example::
-
-            turn = await saga_env.chat().say("Lend me Dune", confirmed=True)
         """
         return await self.chat.result(await self.begin(text, confirmed=confirmed, idempotency_key=idempotency_key))
 
     async def begin(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnTicket:
-        """Send a message as ``say`` does, but return a ticket instead of waiting for the result.
-
-        Example::
-
-            ticket = await talk.begin("Lend me Dune")
-            turn = await talk.chat.result(ticket)
-        """
+        """Send a message as ``say`` does, but return a ticket instead of waiting for the result."""
         return await self.chat.say(Say(text=text, confirmed=confirmed), idempotency_key)
 
 

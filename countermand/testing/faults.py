@@ -19,8 +19,9 @@ from typing_extensions import override
 from countermand.agents.calls.engine import ToolActivities
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
+from countermand.saga.model.options import EffectStatus
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import AnyTool, EffectStatus
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
 from countermand.saga.model.values import load_recorded
 from countermand.testing.playing import ToolInterceptor, failure, input_of
@@ -45,10 +46,6 @@ class Fault(StrEnum):
         FAILING_UNDO: The undo takes effect but its answer is lost, so it is repeated.
         REPEATED_REQUEST: The provider gets the call twice with the same key. Only for idempotent tools.
         OTHER_CUSTOMERS: The same conversation commits three times, and one of them is revoked.
-
-    Example::
-
-        check(agent, "A flight to Oslo", faults=[Fault.LOST_ANSWER, Fault.KILL])
     """
 
     NONE = "none"
@@ -273,8 +270,8 @@ def differing(before: State, after: State) -> set[str]:
 
 async def _effects_of(write: Write) -> State:
     tool, key = write.tool, write.call.step_key
-    if tool.list_effects is not None:
-        listed = (effect for effect in await tool.list_effects() if effect.status is EffectStatus.IN_EFFECT)
+    if tool.monitoring.list_effects is not None:
+        listed = (effect for effect in await tool.monitoring.list_effects() if effect.status is EffectStatus.IN_EFFECT)
         return {f"{effect.kind} {effect.id}": "in effect" for effect in listed if effect.key.startswith(key)}
     try:
         answer = tool.probe and (await tool.probe(write.call, load_recorded(tool.args, write.args))).answer

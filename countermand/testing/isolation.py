@@ -31,11 +31,11 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
 
     Example::
 
-        with isolated(app.sagas):
-            app.agent.invoke({"messages": ["A flight to Oslo"]})
+        with isolated(sagas):
+            agent.invoke({"messages": ["A flight to Oslo"]})
     """
     own = sagas.settings
-    host, namespace = new_namespace(own.temporal_program)
+    host, namespace = new_namespace()
     sagas.close()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="countermand-")))
@@ -50,7 +50,6 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
             test_server=True,
             namespace=namespace,
             redis_url="redis://127.0.0.1:1",
-            temporal_program=own.temporal_program,
             state_folder=folder,
         )
         stack.callback(setattr, sagas, "settings", own)

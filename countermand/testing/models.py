@@ -14,9 +14,5 @@ def load_model(name: str) -> BaseChatModel:
 
     Raises:
         ModelUnavailable: The name or its file is invalid.
-
-    Example::
-
-        agent = sagas.wrap(create_agent(load_model("cassette:tests/trip.jsonl"), tools))
     """
     return resolve_model(name, {})

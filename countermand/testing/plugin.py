@@ -144,11 +144,10 @@ def _new_env() -> "Callable[[Toolset], AsyncGenerator[SagaEnv]]":
 
         from countermand.runtime.plugin import CountermandPlugin
         from countermand.runtime.worker import build_worker
-        from countermand.settings import Settings
         from countermand.testing.env import SagaEnv, replay_all
         from countermand.testing.servers import new_namespace
 
-        host, namespace = new_namespace(Settings().temporal_program)
+        host, namespace = new_namespace()
         client = await Client.connect(host, namespace=namespace, plugins=[CountermandPlugin(toolset)])
         async with build_worker(client, task_queue=namespace):
             yield SagaEnv(client=client, task_queue=namespace)

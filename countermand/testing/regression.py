@@ -208,10 +208,6 @@ async def _replay_bundle(
     Raises:
         AssertionError: The run differs; the message shows the first step that does.
         CountermandError: The file is not such a bundle, or the graph is not found.
-
-    Example::
-
-        replay_bundle("app:agent", Path("tests/test_sold_out.json"), real=["book_*"])
     """
     if isinstance(real, str):
         raise TypeError(f"real is {real!r}: pass a list of names, such as ['book_*']")

@@ -48,29 +48,24 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
 
     Raises:
         EmbeddedError: The server's program is not installed.
-
-    Example::
-
-        async with temporal_local(CountermandPlugin(tools)) as client, Worker(client, task_queue="test"):
-            ...
     """
     plugin = plugin or CountermandPlugin(load_tools(Settings().tools))
-    async with await _start_local(Settings().temporal_program, [plugin]) as env:
+    async with await _start_local([plugin]) as env:
         yield env.client
 
 
-def new_namespace(program: Path | None) -> tuple[str, str]:
+def new_namespace() -> tuple[str, str]:
     """The address of this process's dev server, which starts on first use, and the name of an empty namespace there."""
     # In a thread, since the caller's may have a running event loop.
     with ThreadPoolExecutor(1) as thread:
-        client, name = thread.submit(_process_server, program).result().client, f"test-{uuid.uuid4().hex[:12]}"
+        client, name = thread.submit(_process_server).result().client, f"test-{uuid.uuid4().hex[:12]}"
         thread.submit(asyncio.run, _register(client, name)).result()
     return client.service_client.config.target_host, name
 
 
 @cache
-def _process_server(program: Path | None) -> WorkflowEnvironment:
-    return asyncio.run(_start_local(program, [], silent_runtime()))
+def _process_server() -> WorkflowEnvironment:
+    return asyncio.run(_start_local([], silent_runtime()))
 
 
 async def _register(client: Client, namespace: str) -> None:
@@ -83,10 +78,8 @@ async def _register(client: Client, namespace: str) -> None:
     )
 
 
-async def _start_local(
-    program: Path | None, plugins: list[Plugin], runtime: Runtime | None = None
-) -> WorkflowEnvironment:
-    with _in_servers_group(find_temporal(program).path) as script:
+async def _start_local(plugins: list[Plugin], runtime: Runtime | None = None) -> WorkflowEnvironment:
+    with _in_servers_group(find_temporal().path) as script:
         return await WorkflowEnvironment.start_local(
             dev_server_existing_path=script,
             # Its banner would be printed to standard output, which is for results.
@@ -108,11 +101,6 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
 
     Raises:
         EmbeddedError: The server's program is not installed.
-
-    Example::
-
-        async with temporal_skipping(CountermandPlugin(tools)) as env, Worker(env.client, task_queue="test"):
-            ...
     """
     installed = Path(sys.executable).parent / "temporal-test-server"
     if not installed.exists():

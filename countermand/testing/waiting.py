@@ -20,10 +20,6 @@ async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta
 
     Raises:
         AssertionError: The deadline passed.
-
-    Example::
-
-        await until(lambda: airline.has_booking("Oslo"), within=timedelta(seconds=10))
     """
     loop = asyncio.get_running_loop()
     end, interval = loop.time() + within.total_seconds(), FIRST_INTERVAL

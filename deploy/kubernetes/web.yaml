@@ -21,7 +21,7 @@ spec:
       initContainers:
         - name: setup
           image: countermand
-          args: [setup]
+          args: [admin, setup]
           envFrom: [{configMapRef: {name: countermand}}]
           securityContext:
             allowPrivilegeEscalation: false

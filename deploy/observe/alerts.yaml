@@ -9,7 +9,7 @@ groups:
       - alert: StuckWorkflows
         expr: countermand_stuck_workflows and on (instance) topk(1, countermand_last_sweep_seconds) > 0
         annotations:
-          summary: "Workflows make no progress (countermand recover --status)"
+          summary: "Workflows make no progress (countermand saga recover --status)"
       - alert: OpenResiduals
         expr: countermand_open_residuals and on (instance) topk(1, countermand_last_sweep_seconds) > 0
         annotations:
@@ -22,7 +22,7 @@ groups:
         expr: countermand_audit_backlog and on (instance) topk(1, countermand_last_sweep_seconds) > 0
         for: 2m
         annotations:
-          summary: "Entries can't be appended to the audit log (countermand recover --status)"
+          summary: "Entries can't be appended to the audit log (countermand saga recover --status)"
       - alert: FailedUndos
         expr: sum by (tool) (increase(countermand_undos_total{outcome="failed"}[10m])) > 0
         annotations:

@@ -30,13 +30,7 @@ EMPTY_ROOT = hashlib.sha256().digest()
 
 
 class Signer(Protocol):
-    """Signs with Ed25519 (RFC 8032). Implement it to sign with a KMS.
-
-    Example::
-
-        signer: Signer = MyKmsSigner("alias/approver")
-        await decide(client, "trip-7", decision, signer)
-    """
+    """Signs with Ed25519 (RFC 8032). Implement it to sign with a KMS."""
 
     @property
     def key_id(self) -> str:

@@ -117,10 +117,6 @@ class AuditLog:
         heads: File to publish each head to, ideally on storage that this process can only append to.
         witness: A command that receives each head on its standard input.
         record_retention: How long the records of closed sagas are kept in its database; the log itself is forever.
-
-    Example::
-
-        CountermandPlugin(tools, audit=AuditLog.in_folder(Settings().state_folder))
     """
 
     def __init__(

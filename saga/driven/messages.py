@@ -1,6 +1,6 @@
 """What a client and its transaction send to each other."""
 
-from dataclasses import MISSING, fields
+from dataclasses import fields
 from datetime import timedelta
 from operator import not_
 from typing import Annotated, Any, NoReturn, cast
@@ -20,8 +20,9 @@ from countermand.saga.policy.session import SessionState
 
 AnyObject = RootModel[JsonObject]
 
-_OF_MODELS = {"args", "result", "description", "money"}
-"""A described tool has no models, and ``money`` needs a field of the result's."""
+_OF_MODELS = {"args", "result", "description"}
+_LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
+"""A described tool has neither models nor functions, and ``money`` needs a field of the result's model."""
 
 # Functions are the fields that a tool's repr leaves out.
 _DATA = [field for field in fields(Tool) if field.repr and field.init and field.name not in _OF_MODELS]
@@ -79,12 +80,14 @@ def _with_schema(schema: JsonObject) -> type[AnyObject]:
 
 def describe(tool: AnyTool, result: JsonObject | None = None) -> DescribedTool:
     """All that a workflow needs to know about a tool."""
-    options = {
-        field.name: _ADAPTERS[field.name].dump_python(value, mode="json")
+    dumped = {
+        field.name: _ADAPTERS[field.name].dump_python(
+            value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True
+        )
         for field in _DATA
-        if (value := getattr(tool, field.name))
-        != (field.default if field.default_factory is MISSING else field.default_factory())
+        if (value := getattr(tool, field.name)) != field.default
     }
+    options = {name: value for name, value in dumped.items() if value != {}}
     functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
     return DescribedTool(options=options, functions=functions, undo=describe_undo(tool), result=result or {})
 

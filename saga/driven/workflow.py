@@ -174,7 +174,7 @@ class ApplicationSaga:
         is_its_own = step is not None and step.call.request == request_id and not step.orphaned
         if step is not None and is_its_own and step.task is not None and not step.irreversible:
             # This way the executor undoes only this step, and not the whole saga.
-            step.tool = replace(step.tool, on_failure="continue")
+            step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
             step.withdrawn = True
             step.task.cancel()
 
@@ -440,7 +440,7 @@ class ApplicationSaga:
         if failure := self._half_done.get(details.identity):
             raise failure
         tools = {tool.name: tool for tool in map(DescribedTool.as_tool, details.script_tools)}
-        self._guard.follows_values |= any(tool.sensitive is not None for tool in tools.values())
+        self._guard.follows_values |= any(tool.trust.sensitive is not None for tool in tools.values())
         runner, call = ScriptRunner(self._guard, self._dry_run, tools, detach), await self._prepare(request, details)
         plan = self._plans.get(details.identity)
         if plan is None or plan.script != call.args["script"]:

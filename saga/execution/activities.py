@@ -155,7 +155,7 @@ def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
         check_result(result, payload)
     except ValueError as error:
         raise Unrecordable(f"its result can't be kept: {as_one_line(error)}") from error
-    why = over_limit("result", json_bytes(payload), tool.max_bytes)
+    why = over_limit("result", json_bytes(payload), tool.execution.max_bytes)
     if why is None and activity.client().data_converter.external_storage is None:
         why = over_limit("result", json_bytes(payload), LARGEST_MAX_BYTES, "without an external storage")
     if why is not None:
@@ -255,7 +255,7 @@ async def _check_not_restored(call: StepContext) -> None:
     if closed is not None and closed.state is not SagaState.COMPENSATED:
         raise ToolRefused(
             f"not undone, because the saga's record says that it is {closed.state}: if a backup was restored, stop "
-            "the workers and run 'countermand restore'"
+            "the workers and run 'countermand admin restore'"
         )
 
 

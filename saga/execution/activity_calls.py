@@ -33,7 +33,14 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.ids import LATE
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, PROBE_POLICY, RETRY_ACTIVITY, CallPolicy, Retry
+from countermand.saga.model.retries import (
+    CALL_TIMEOUT,
+    HEARTBEAT_TIMEOUT,
+    HOLD_LATE,
+    PROBE_ATTEMPTS,
+    RETRY_ACTIVITY,
+    Retry,
+)
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import bound
@@ -65,9 +72,9 @@ _RETRY_SECONDS = 5
 
 async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``."""
-    policy = step.tool.policy
+    execution = step.tool.execution
     # Temporal takes 0 for no limit.
-    attempts = max(1, (policy.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
+    attempts = max(1, (execution.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
     queue = step.call.queue
     # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
     patience = _ONLY_ATTEMPT_LOST_AFTER if step.adoptable else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
@@ -80,9 +87,9 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         summary=step.summary,
         task_queue=queue,
         schedule_to_start_timeout=_PROCESS_GONE if queue else None,
-        start_to_close_timeout=policy.start_to_close,
+        start_to_close_timeout=execution.timeout,
         heartbeat_timeout=silence,
-        retry_policy=_retries(policy, attempts),
+        retry_policy=_retries(attempts),
         cancellation_type=_WAIT,
     )
     return await step.attempts
@@ -97,9 +104,9 @@ async def call_probe(step: Step) -> ProbeOutput:
         StepInput(call=step.call, args=step.args, left_out=step.left_out),
         result_type=ProbeOutput,
         summary=f"did step {step.no} land?",
-        start_to_close_timeout=PROBE_POLICY.start_to_close,
+        start_to_close_timeout=CALL_TIMEOUT,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(PROBE_POLICY, 1 if step.wait else PROBE_POLICY.max_attempts),
+        retry_policy=_retries(1 if step.wait else PROBE_ATTEMPTS),
     )
     try:
         output: ProbeOutput = await _preferring_caller(step, probe)
@@ -127,9 +134,9 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
             PriceInput(args=args),
             result_type=Money,
             summary=f"what does {tool.name} cost?",
-            start_to_close_timeout=PROBE_POLICY.start_to_close,
+            start_to_close_timeout=CALL_TIMEOUT,
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=_retries(PROBE_POLICY, PROBE_POLICY.max_attempts),
+            retry_policy=_retries(PROBE_ATTEMPTS),
         )
     except ActivityError as error:
         failure = error.cause
@@ -163,7 +170,6 @@ async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
         step: The step to undo.
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
     """
-    policy = step.tool.undo_policy
     undo = partial(
         workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
@@ -171,10 +177,10 @@ async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",
-        start_to_close_timeout=policy.start_to_close,
-        schedule_to_close_timeout=None if attempt else policy.start_to_close + _CALLER_WAITS,
+        start_to_close_timeout=step.tool.undo_timeout,
+        schedule_to_close_timeout=None if attempt else step.tool.undo_timeout + _CALLER_WAITS,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(policy, 1 if attempt else policy.max_attempts),
+        retry_policy=_retries(1 if attempt else step.tool.undo_attempts, first_pause=0.5),
         cancellation_type=_WAIT,
     )
     return await _preferring_caller(step, undo)
@@ -192,11 +198,12 @@ async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -
     return await execute()
 
 
-def _retries(policy: CallPolicy, max_attempts: int | None) -> RetryPolicy:
+def _retries(attempts: int, *, first_pause: float = 0.2) -> RetryPolicy:
+    """Retries whose pauses double, from ``first_pause`` to at most 5 seconds."""
     return RetryPolicy(
-        initial_interval=policy.initial_interval,
-        maximum_interval=policy.maximum_interval,
-        maximum_attempts=max_attempts or 0,
+        initial_interval=timedelta(seconds=first_pause),
+        maximum_interval=timedelta(seconds=5),
+        maximum_attempts=attempts,
     )
 
 

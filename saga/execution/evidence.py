@@ -58,7 +58,7 @@ async def verified_undo(
     """
     may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or second_check)
     # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
-    was_visible, patience = None, tool.undo_policy.start_to_close.total_seconds() / 2
+    was_visible, patience = None, tool.undo_timeout.total_seconds() / 2
     with suppress(Exception):
         async with asyncio.timeout(patience / 2):
             was_visible = may_be_hidden and await _finds(tool, call, args)

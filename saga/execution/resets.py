@@ -14,7 +14,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.in_workflow import recorded_answer
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
+from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Outcome
 
@@ -92,7 +92,7 @@ async def reset_since(workflow_id: str, run_id: str) -> bool:
         newest_run,
         workflow_id,
         summary="was the saga reset since?",
-        start_to_close_timeout=PROBE_POLICY.start_to_close,
+        start_to_close_timeout=CALL_TIMEOUT,
     )
     return newest not in {None, run_id}
 

@@ -64,10 +64,6 @@ class Choice(StrEnum):
         GIVE_UP: Leave the effect in place; this requires a reason.
         ACCEPT: Count a saga that has stopped after an irreversible step as committed, with all its steps; this
             requires a reason.
-
-    Example::
-
-        Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace")
     """
 
     RETRY = "retry"
@@ -85,10 +81,6 @@ class Decision(Frozen):
         by: The operator's account.
         reason: Required to give up or to accept.
         signature: Set by ``decide`` if it is given a signer.
-
-    Example::
-
-        Decision(step_no=2, choice=Choice.GIVE_UP, by="grace", reason="the customer keeps the parcel")
     """
 
     step_no: int = Field(ge=1)
@@ -109,12 +101,6 @@ class Decided(Frozen):
         decision: The decision.
         settled: False if the step needs another decision, as after a retry that failed.
         detail: What happened, for people.
-
-    Example::
-
-        decided = await decide(client, "trip-7", decision)
-        if not decided.settled:
-            print(decided.detail)
     """
 
     decision: Decision

@@ -87,7 +87,7 @@ class StepRunner:
         step.locking = True
         try:
             await workflow.wait_condition(lambda: all(other.outcome for other in sharing))
-            await self._ledger.locks.acquire([step], step.tool.lock_timeout)
+            await self._ledger.locks.acquire([step], step.tool.execution.lock_timeout)
             if step.tool.once_per:
                 await claim_or_repeat(step, self._ledger.steps)
         except ToolRefused as refusal:

@@ -179,7 +179,8 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     ordered = [
         step
         for step in unfinished
-        if not step.irreversible and (pivots or not (step.tool.independent_undo or step.first_undo or step.in_doubt))
+        if not step.irreversible
+        and (pivots or not (step.tool.execution.independent_undo or step.first_undo or step.in_doubt))
     ] + pivots
     last = {step.call.execution: step for step in ordered}
     return {

@@ -28,15 +28,7 @@ from countermand.saga.model.wording import NOT_AVAILABLE
 
 
 class CountermandError(Exception):
-    """The base class of Countermand's errors.
-
-    Example::
-
-        try:
-            report = sagas.lookup(saga_id)
-        except CountermandError as error:
-            sys.exit(str(error))
-    """
+    """The base class of Countermand's errors."""
 
 
 class ToolError(CountermandError):
@@ -48,12 +40,7 @@ class ToolError(CountermandError):
 
 
 class ToolRefused(ToolError):
-    """The call certainly had no effect. The model reads the message, and may choose differently.
-
-    Example::
-
-        raise ToolRefused("the flight is full: choose another one")
-    """
+    """The call certainly had no effect. The model reads the message, and may choose differently."""
 
 
 class ToolBusy(ToolRefused):
@@ -93,10 +80,6 @@ class PartlyDone(ToolError):
     Args:
         message: Why it failed; the model reads it.
         result: What the undo gets as the call's result. An undo by ``key`` needs none.
-
-    Example::
-
-        raise PartlyDone("no cars are left", result={"booking_ids": booked})
     """
 
     def __init__(self, message: str, *, result: object = None) -> None:
@@ -113,14 +96,6 @@ class PolicyRefused(ToolRefused):
 
     Attributes:
         rule: The rule that refused it, such as ``ownership`` or ``limit.saga``.
-
-    Example::
-
-        try:
-            await saga.run(charge, Charge(amount=500))
-        except PolicyRefused as refusal:
-            workflow.logger.info("refused by %s", refusal.rule)
-            raise
     """
 
     def __init__(self, rule: str, reason: str) -> None:
@@ -134,10 +109,6 @@ class ToolUnavailable(ToolError):
     Args:
         message: The provider's error.
         retry_after: How long to wait before the next attempt, if the provider says so (Retry-After, RFC 9110).
-
-    Example::
-
-        raise ToolUnavailable("the airline is busy", retry_after=timedelta(seconds=30))
     """
 
     def __init__(self, message: str, *, retry_after: timedelta | None = None) -> None:
@@ -146,23 +117,11 @@ class ToolUnavailable(ToolError):
 
 
 class ToolDeclarationError(CountermandError):
-    """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it.
-
-    Example::
-
-        Toolset(print)  # raises ToolDeclarationError: it is not a declared tool
-    """
+    """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it."""
 
 
 class NoTransaction(CountermandError):
-    """A tool with an effect was called outside a wrapped graph or a transaction. It did not run.
-
-    Example::
-
-        book_flight("Oslo")  # raises NoTransaction
-        with sagas.transaction():
-            book_flight("Oslo")  # runs
-    """
+    """A tool with an effect was called outside a wrapped graph or a transaction. It did not run."""
 
     def __init__(self, tool: str) -> None:
         super().__init__(
@@ -172,15 +131,7 @@ class NoTransaction(CountermandError):
 
 
 class IdempotencyError(CountermandError, ValueError):
-    """An idempotency key was used before, for a request with other input. Nothing was done.
-
-    Example::
-
-        try:
-            agent.invoke(request, {"configurable": {"idempotency_key": event.id}})
-        except IdempotencyError as error:
-            raise HTTPException(422, str(error)) from error
-    """
+    """An idempotency key was used before, for a request with other input. Nothing was done."""
 
     def __init__(self, key: str) -> None:
         super().__init__(f"the idempotency key {key!r} was used for a request with other input: use a new key")
@@ -191,10 +142,6 @@ class ToolMissing(CountermandError):
 
     Attributes:
         names: The missing tools.
-
-    Example::
-
-        Toolset(book_flight).named("book_hotel")  # raises ToolMissing
     """
 
     def __init__(self, *names: str) -> None:
@@ -207,15 +154,7 @@ class ToolMissing(CountermandError):
 
 
 class TemporalUnreachable(CountermandError):
-    """Temporal does not respond or rejects the connection; the message names the address.
-
-    Example::
-
-        try:
-            client = await sagas.client()
-        except TemporalUnreachable as error:
-            raise HTTPException(503) from error
-    """
+    """Temporal does not respond or rejects the connection; the message names the address."""
 
 
 class SagaFailed(CountermandError):
@@ -223,14 +162,6 @@ class SagaFailed(CountermandError):
 
     Attributes:
         cause: Why it failed.
-
-    Example::
-
-        try:
-            await saga.run(charge, Charge(amount=500))
-        except SagaFailed as failure:
-            workflow.logger.warning(failure.cause.message)
-            raise
     """
 
     def __init__(self, cause: Cause) -> None:
@@ -251,7 +182,9 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
     Example::
 
         try:
-            agent.invoke({"messages": ["A flight and a hotel in Oslo"]})
+            with sagas.transaction():
+                book_flight("Oslo")
+                raise ValueError("no hotel")
         except SagaRolledBack as rolled_back:
             print(rolled_back.report.state, rolled_back.report.residuals)
     """

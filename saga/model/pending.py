@@ -32,7 +32,7 @@ class Pending(Frozen):
 
     Example::
 
-        Pending(reference=transfer.id, deadline=timedelta(days=3), message="the bank transfer")
+        Pending(reference="transfer-17", deadline=timedelta(days=3), message="the bank transfer")
     """
 
     reference: str = Field(min_length=1, max_length=500, coerce_numbers_to_str=True)
@@ -61,10 +61,6 @@ class Failed(Frozen):
 
     Attributes:
         reason: The explanation for the report; it must not be empty.
-
-    Example::
-
-        Failed(reason="the bank declined the transfer")
     """
 
     reason: Text = Field(min_length=1)
@@ -84,10 +80,6 @@ class Queued(Frozen):
     Attributes:
         status: Always ``queued``.
         note: Tells the model that the call runs at the commit.
-
-    Example::
-
-        assert isinstance(await saga.run(send_receipt, receipt), Queued)
     """
 
     status: Literal["queued"] = "queued"
@@ -105,10 +97,6 @@ class Completion(Frozen):
         reference: If given, it must be that of the ``Pending``.
         by: Who reports it, for the audit log.
         signature: Set by ``complete`` if it is given a signer.
-
-    Example::
-
-        Completion(key=key, status="done", result={"transfer_id": "tr_1"}, by="bank")
     """
 
     key: str = Field(max_length=1200)

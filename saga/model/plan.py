@@ -22,10 +22,6 @@ class PlannedStep(Frozen):
         args: Literal arguments, as JSON values.
         results: Arguments taken from earlier results, as ``(step number, field)``. A list of pairs fills a list.
         waive_approval: Why the call may run without an approval that it would need; the audit log records it.
-
-    Example::
-
-        PlannedStep(tool="capture_payment", results={"payment_id": (2, "payment_id")})
     """
 
     tool: str
@@ -42,12 +38,6 @@ class Plan(Frozen):
         policy: Its limits and approvals. To pass literal ids, set ``check_ownership=False``.
         principal: On whose behalf it runs.
         options: How its saga runs.
-
-    Example::
-
-        find = PlannedStep(tool="find_book", args={"title": "Dune"})
-        plan = Plan(steps=(find, PlannedStep(tool="lend_book", results={"book_id": (1, "book_id")})))
-        report = Countermand(find_book, lend_book).run_plan(plan, idempotency_key="loan-1")
     """
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)

@@ -19,10 +19,6 @@ class Compensation(StrEnum):
         DONE: The effect was undone.
         NOOP: There was nothing to undo.
         FAILED: It did not succeed, and a person has to decide.
-
-    Example::
-
-        undone = [step.tool for step in report.steps if step.compensation is Compensation.DONE]
     """
 
     NONE = "none"
@@ -42,10 +38,6 @@ class SagaState(StrEnum):
         COMPENSATED: Every effect is known to be gone.
         PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
-
-    Example::
-
-        nothing_remains = report.state is SagaState.COMPENSATED
     """
 
     OPEN = "open"
@@ -82,10 +74,6 @@ class CauseKind(StrEnum):
         INVALID: Its input was invalid.
         ERROR: Your graph or the calling code raised an exception.
         BUG: Workflow code raised an unexpected exception.
-
-    Example::
-
-        provider_is_down = report.cause is not None and report.cause.kind is CauseKind.UNAVAILABLE
     """
 
     REFUSED = "refused"
@@ -127,11 +115,6 @@ class Cause(Frozen):
         step_no: The step that failed, counted from 1; None if no step did.
         message: The explanation, for operators. It may quote an exception, in which secrets are masked.
         undeclared: The tools that a graph had run outside its saga. No state says anything about their effects.
-
-    Example::
-
-        if report.cause:
-            print(f"Rolled back: {report.cause.message}")
     """
 
     kind: CauseKind
@@ -165,11 +148,6 @@ class StepReport(Frozen):
         queued: Whether the call waits in the outbox for the commit.
         verified: Whether the tool's probe no longer finds the effect. Otherwise the undo has only returned.
         repeated: Whether it got the result of an earlier call by ``once_per``, so that it has no effect and no undo.
-
-    Example::
-
-        for step in report.steps:
-            print(step.no, step.tool, step.outcome, step.compensation)
     """
 
     no: int
@@ -197,10 +175,6 @@ class PendingStep(Frozen):
         message: What it is waiting for, in words for the user.
         url: Where the user has to act, if anywhere.
         poll_after: The pause before the first check.
-
-    Example::
-
-        links = [step.url for step in report.pending if step.url]
     """
 
     step_no: int
@@ -230,10 +204,6 @@ class ResidualStatus(StrEnum):
         IN_DOUBT: Nothing can tell whether the call took effect.
         FAILED: The undo was refused, or was unavailable for too long.
         IN_EFFECT: The step is irreversible, or an irreversible step made it final.
-
-    Example::
-
-        keys = [residual.key for residual in report.residuals if residual.status is ResidualStatus.IN_DOUBT]
     """
 
     RETRYING = "retrying"
@@ -254,11 +224,6 @@ class Residual(Frozen):
         tool: The tool's name.
         message: The explanation, for people.
         status: Why it remains, and so whether a person has to act.
-
-    Example::
-
-        for residual in report.residuals:
-            print(f"step {residual.step_no} is {residual.status}: {residual.message}")
     """
 
     step_no: int
@@ -288,11 +253,6 @@ class ApprovalRequest(Frozen):
         undo: What undoing the call would do, in words.
         expires: When the call stops waiting.
         requester: Who asked for the call, if ``Policy.four_eyes`` bars them from approving it.
-
-    Example::
-
-        for request in sagas.lookup("trip-7").approvals:
-            print(request.id, request.tool, request.args)
     """
 
     id: str
@@ -316,11 +276,6 @@ class LockWait(Frozen):
         lock: The lock's name.
         holder: The id of the saga that holds it, or is ahead in its queue.
         same_user: Whether that saga belongs to the same user and tenant.
-
-    Example::
-
-        for wait in report.lock_waits:
-            print(wait.redacted())
     """
 
     step_no: int
@@ -348,10 +303,6 @@ class PlanLine(Frozen):
         undo: How it would be undone, in words.
         asks: The policy's rule that would require an approval first, if any.
         point_of_no_return: Whether it is the pivot, after which the saga can't be rolled back.
-
-    Example::
-
-        need_approval = [line.tool for line in turn.plan if line.asks]
     """
 
     no: int
@@ -378,12 +329,6 @@ class SagaReport(Frozen):
         lock_waits: The locks that its steps are waiting for.
         pending: The calls and undos that their providers have not finished.
         plan: The steps that it would have made, if it is the dry run of a graph or a block.
-
-    Example::
-
-        if report.state is SagaState.NEEDS_ATTENTION:
-            for residual in report.residuals:
-                print(residual.tool, residual.message)
     """
 
     id: str

@@ -2,75 +2,25 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from enum import StrEnum
 from typing import Any, Generic, Literal, Protocol, Self, TypeAlias
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel
 from typing_extensions import TypeVar, override
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
+from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
-from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, Probed, StepContext, Undone
+from countermand.saga.model.retries import CALL_TIMEOUT, UNDO_ATTEMPTS
+from countermand.saga.model.types import Effect, Frozen, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
 ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 
-Approval = Literal["never", "always", "irreversible"]
-OnFailure = Literal["rollback", "continue"]
-MoneyMove = Literal["hold", "capture", "refund"]
-
 _KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
 _FENCE = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
-
-
-# Effects as their providers list them, for ``countermand reconcile``.
-
-
-class EffectStatus(StrEnum):
-    """The status of an effect that a provider lists.
-
-    Attributes:
-        IN_EFFECT: The effect exists.
-        PASSED_ON: A later call took it over, as a capture does with a hold.
-
-    Example::
-
-        status = EffectStatus.PASSED_ON if hold.captured else EffectStatus.IN_EFFECT
-    """
-
-    IN_EFFECT = "stands"
-    PASSED_ON = "passed_on"
-
-
-class ListedEffect(Frozen):
-    """An effect of a tool as its provider lists it now; undone effects are not listed.
-
-    Attributes:
-        key: The forward call's idempotency key.
-        kind: The type of the provider's object, such as ``payment``.
-        id: The provider's id for it.
-        amount: The money that it holds or has captured, in minor units.
-        currency: The amount's ISO 4217 code, in lower case.
-        status: Whether a later call has taken it over.
-        args: The forward call's arguments, as far as the provider returns them.
-
-    Example::
-
-        ListedEffect(key=hold.idempotency_key, kind="payment", id=hold.id, amount=25_00, currency="usd")
-    """
-
-    key: str
-    kind: str
-    id: str
-    amount: int | None = None
-    currency: str | None = None
-    status: EffectStatus = EffectStatus.IN_EFFECT
-    args: JsonObject = Field(default={})
 
 
 def _running_module() -> str:
@@ -85,7 +35,7 @@ def _running_module() -> str:
 class Tool(Generic[ArgsT, ResultT]):
     """A named operation that an agent may call, as a saga runs it: the ``declaration`` of a declared tool.
 
-    The attributes not listed here are its options: see ``Cost``, ``Guarantees`` and ``ToolOptions``.
+    The attributes not listed here are its options: see ``compensable``, ``Cost`` and ``ToolOptions``.
 
     Attributes:
         name: What agents call it; also the Temporal activity's type.
@@ -98,9 +48,6 @@ class Tool(Generic[ArgsT, ResultT]):
             the outcome is unknown.
         undo_name: The compensation's name; also the Temporal activity's type of the undo.
         probe: Asks whether the call landed; read-only.
-        policy: Timeout and retries of the forward call.
-        undo_policy: Timeout and retries of the undo.
-        independent_undo: Whether the undo neither waits for a failing undo, nor makes others wait when it fails.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
@@ -109,11 +56,6 @@ class Tool(Generic[ArgsT, ResultT]):
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
-
-    Example::
-
-        tool = book_flight.declaration
-        print(tool.effect, tool.undo_name)
     """
 
     name: str
@@ -125,59 +67,38 @@ class Tool(Generic[ArgsT, ResultT]):
     undo: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Undone]] | None = field(default=None, repr=False)
     undo_name: str | None = None
     probe: Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
-    policy: CallPolicy = FORWARD_POLICY
-    undo_policy: CallPolicy = UNDO_POLICY
-    independent_undo: bool = False
-    on_failure: OnFailure = "rollback"
-    approval: Approval = "irreversible"
-    parallel: bool = False
-    after: tuple[str, ...] = ()
-    locks: tuple[str, ...] = ()
-    lock_timeout: timedelta = LOCK_TIMEOUT
-    once_per: tuple[str, ...] = ()
-    idempotent: bool = False
+    restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
     undoes_by_key: bool = False
     undoes_by_reference: bool = False
-    restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    approval: Approval = "irreversible"
+    locks: tuple[str, ...] = ()
+    once_per: tuple[str, ...] = ()
     outbox: bool = False
-    rejects_late_calls: bool = False
-    late_calls_within: timedelta | None = None
+    guarantees: Guarantees = field(default_factory=Guarantees)
+    execution: Execution = field(default_factory=Execution)
+    trust: Trust = field(default_factory=Trust, compare=False)
+    monitoring: Monitoring = field(default_factory=Monitoring)
     price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
     free: bool = True
     purchase: str | None = None
     paid_by: str | None = None
-    argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
-    result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
     owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
     owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
-    untrusted_output: bool = False
-    trusted_fields: tuple[str, ...] | None = None
-    sensitive: tuple[str, ...] | None = None
-    money: MoneyMove | None = None
-    summary: str = ""
-    list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
-    max_bytes: int = MAX_BYTES
-    provider: str | None = None
     dynamic: bool = False
     module: str = field(init=False, default_factory=_running_module, compare=False)
 
     def __post_init__(self) -> None:
-        """Reject a secret that would be kept in history, and a ``max_bytes`` or ``money`` that can't be used."""
-        if not 0 < self.max_bytes <= STORED_MAX_BYTES:
-            raise ToolDeclarationError(
-                f"tool {self.name!r}: max_bytes is {self.max_bytes:,}, and can be 1 to {STORED_MAX_BYTES:,}: "
-                "keep larger values in your own store, and pass a reference"
-            )
+        """Reject a secret that would be kept in history, and ``money`` without a field for it."""
         for what, model in (("argument", self.args), ("result", self.result)):
             if field := secret_field(model):
                 raise ToolDeclarationError(
                     f"tool {self.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
                     "pass a reference, and read the secret from your vault or environment in the tool"
                 )
-        if self.money is not None and len(self.money_fields) != 1:
+        if self.monitoring.money is not None and len(self.money_fields) != 1:
             raise ToolDeclarationError(
-                f"tool {self.name!r}: money={self.money!r} needs a result with one field of type Money, "
-                f"{self.result.__name__} has {len(self.money_fields)}"
+                f"tool {self.name!r}: money={self.monitoring.money!r} needs a result with one field of type "
+                f"Money, {self.result.__name__} has {len(self.money_fields)}"
             )
 
     @property
@@ -188,7 +109,11 @@ class Tool(Generic[ArgsT, ResultT]):
     @property
     def repeatable(self) -> bool:
         """Whether another attempt can't cause a second effect. A probe is not enough: the first may land after it."""
-        return self.idempotent or self.effect is Effect.READ
+        return self.guarantees.idempotent or self.effect is Effect.READ
+
+    def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
+        """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""
+        return replace(self, trust=replace(self.trust, argument_ids={**kinds, **self.trust.argument_ids}))
 
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""
@@ -197,12 +122,28 @@ class Tool(Generic[ArgsT, ResultT]):
     @property
     def fenced(self) -> bool:
         """Whether an undo rules out a late effect, also if the call's outcome is unknown."""
-        return self.rejects_late_calls and self.undoes_by_key and self.effect is Effect.COMPENSABLE
+        return self.guarantees.rejects_late_calls and self.undoes_by_key and self.effect is Effect.COMPENSABLE
 
     @property
     def late_window(self) -> timedelta:
         """How long after an attempt has ended its request may still take effect."""
-        return self.policy.start_to_close if self.late_calls_within is None else self.late_calls_within
+        declared = self.guarantees.late_calls_within
+        return self.execution.timeout if declared is None else declared
+
+    @property
+    def undo_timeout(self) -> timedelta:
+        """The time limit of one attempt at the undo; by default the call's, which is likely to be as slow."""
+        return self.execution.undo_timeout or max(self.execution.timeout, CALL_TIMEOUT)
+
+    @property
+    def undo_attempts(self) -> int:
+        """How often the undo is tried while the saga's caller waits."""
+        return self.execution.undo_attempts or max(self.execution.max_attempts or 1, UNDO_ATTEMPTS)
+
+    @property
+    def on_failure(self) -> OnFailure:
+        """What the saga does when the call's last attempt has failed."""
+        return self.execution.on_failure or ("continue" if self.effect is Effect.READ else "rollback")
 
     @property
     def money_fields(self) -> list[str]:
@@ -215,13 +156,7 @@ AnyTool: TypeAlias = Tool[Any, Any]
 
 
 class Declared(Protocol[ArgsT, ResultT]):
-    """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``.
-
-    Example::
-
-        tools: list[Declared] = [book_flight, book_hotel]
-        sagas = Countermand(*tools)
-    """
+    """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``."""
 
     @property
     def declaration(self) -> Tool[ArgsT, ResultT]:

@@ -41,8 +41,8 @@ class Toolset(Mapping[str, AnyTool]):
 
     Example::
 
-        TOOLS = Toolset(book_flight, book_hotel, payments.TOOLS)
-        client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(TOOLS)])
+        TOOLS = Toolset(book_flight)
+        agent = sagas.wrap(create_agent(model, TOOLS.declared))
     """
 
     def __init__(
@@ -101,13 +101,7 @@ class Toolset(Mapping[str, AnyTool]):
 
     @asynccontextmanager
     async def connected(self) -> AsyncGenerator[None]:
-        """Run the body inside the lifespans. Workers that the body starts share them, and don't enter them again.
-
-        Example::
-
-            async with TOOLS.connected():
-                loans = await lend_book.declaration.list_effects()
-        """
+        """Run the body inside the lifespans. Workers that the body starts share them, and don't enter them again."""
         async with AsyncExitStack() as stack:
             for lifespan in self._lifespans:
                 if lifespan not in _entered.get():
@@ -153,11 +147,6 @@ def served_tools() -> Toolset:
     """The tools of the worker that runs the calling workflow or activity.
 
     Use it where a workflow can't import its tool, because the tool is created when the worker starts.
-
-    Example::
-
-        async with transaction() as saga:
-            await saga.run(served_tools()["charge"], Charge(amount=500))
     """
     if not workflow.in_workflow():
         return tools_of(activity.client())

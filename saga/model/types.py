@@ -34,14 +34,7 @@ Text = Annotated[str, AfterValidator(_as_text)]
 
 
 class Frozen(BaseModel):
-    """A pydantic model that is immutable and rejects unknown fields. Use it for a tool's arguments and results.
-
-    Example::
-
-        class OrderItem(Frozen):
-            item_id: int
-            quantity: int
-    """
+    """A pydantic model that is immutable and rejects unknown fields. Use it for a tool's arguments and results."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -53,10 +46,6 @@ class Effect(StrEnum):
         READ: It changes nothing.
         COMPENSABLE: Its change can be undone.
         IRREVERSIBLE: Its change is permanent.
-
-    Example::
-
-        reads = [name for name, tool in toolset.items() if tool.effect is Effect.READ]
     """
 
     READ = "read"
@@ -71,10 +60,6 @@ class Outcome(StrEnum):
         DONE: It succeeded.
         REFUSED: It certainly had no effect.
         UNKNOWN: It may have taken effect.
-
-    Example::
-
-        refused = [step.tool for step in report.steps if step.outcome is Outcome.REFUSED]
     """
 
     DONE = "done"
@@ -88,10 +73,6 @@ class Principal(Frozen):
     Attributes:
         user: The account of the person, if known. The audit log keeps it in plain text, so use no email address.
         tenant: The organization, whose sagas share a daily limit.
-
-    Example::
-
-        principal = Principal(user="u42", tenant="acme")
     """
 
     user: str | None = Field(default=None, pattern=ID_PATTERN)
@@ -131,11 +112,6 @@ class StepContext(Frozen):
         context: What another process knows of the call's context variables and ``configurable``; for internal use.
         queue: The task queue of the process that makes the call, if that is not any worker; for internal use.
         environment: Digests of what tells that process from those of another environment; for internal use.
-
-    Example::
-
-        def refund(result: dict, call: StepContext) -> None:
-            payments.refund(result["id"], account=call.principal.tenant, idempotency_key=call.key)
     """
 
     saga_id: str
@@ -181,10 +157,6 @@ class Undone(Frozen):
     Attributes:
         effective: False if there was nothing to undo.
         detail: An explanation, for people.
-
-    Example::
-
-        return Undone(effective=False, detail="no booking has this key")
     """
 
     effective: bool
@@ -198,10 +170,6 @@ class ProbeAnswer(StrEnum):
         LANDED: The provider has the call's effect.
         NOT_LANDED: The provider does not have it.
         UNKNOWN: The probe can't tell.
-
-    Example::
-
-        return Probed(ProbeAnswer.LANDED, booking)
     """
 
     LANDED = "landed"
@@ -217,10 +185,6 @@ class Probed(Generic[ResultT]):
         answer: Whether the call took effect.
         result: The call's result, if it did.
         failure: The reason, if the call has failed permanently.
-
-    Example::
-
-        Probed(ProbeAnswer.LANDED, booking) if booking else Probed(ProbeAnswer.NOT_LANDED)
     """
 
     answer: ProbeAnswer
@@ -241,10 +205,6 @@ class SagaOptions(Frozen):
             server has no such attribute (a workflow on the time-skipping test server hangs on it).
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
             others can send updates to Temporal too, as on a shared machine's development server.
-
-    Example::
-
-        SagaOptions(max_attempts=5, heal_for=timedelta(hours=72))
     """
 
     max_attempts: int = Field(default=3, ge=1, le=100)

@@ -21,10 +21,6 @@ class ModelCost(Frozen):
     Attributes:
         amount: In major units, such as dollars, since a call may cost a fraction of a cent.
         currency: The ISO 4217 code, in lower case.
-
-    Example::
-
-        str(ModelCost(amount=Decimal("0.0125"), currency="usd"))  # "0.0125 USD"
     """
 
     amount: Decimal
@@ -43,10 +39,6 @@ class Usage(Frozen):
         output_tokens: The tokens generated.
         cached_tokens: The input tokens that were read from the provider's cache.
         cost: None if the model's price is unknown.
-
-    Example::
-
-        generated = sum(usage.output_tokens for usage in turn.usage.values())
     """
 
     requests: int = 0
@@ -99,10 +91,6 @@ class Used(Frozen):
     Attributes:
         tokens: Input and output tokens together.
         money: In minor units, by currency; a call may cost a fraction of one.
-
-    Example::
-
-        assert Budget(tokens=1000).is_used_up(Used(tokens=1200))
     """
 
     tokens: int = 0
@@ -128,10 +116,6 @@ class Budget(Frozen):
     Attributes:
         tokens: Input and output tokens together.
         money: Their cost, in minor units. Every model then needs a price.
-
-    Example::
-
-        Budget(tokens=500_000, money=Money(amount=5_00, currency="usd"))
     """
 
     tokens: int | None = Field(default=None, ge=1)

@@ -56,10 +56,6 @@ class Verdict(Frozen):
         verdict: ``allowed``, ``refused`` or ``needs_approval``.
         rule: The rule that decided.
         reason: An explanation, for people.
-
-    Example::
-
-        broken_rules = [decision.rule for decision in turn.verdicts if decision.verdict == "refused"]
     """
 
     agent: str | None

@@ -16,6 +16,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
@@ -279,9 +280,8 @@ reserve_limit = Tool(
     undo=release_limit,
     undo_name="release_limit",
     probe=_find_reservation,
-    idempotent=True,
     undoes_by_key=True,
-    rejects_late_calls=True,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
 )
 
 

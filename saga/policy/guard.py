@@ -71,7 +71,7 @@ class Guard:
         self.spending = Spending(policy.limits, earlier.spent)
         self.verdicts: list[Verdict] = []
         self.simulated: list[Call] | None = None
-        self.follows_values = any(tool.sensitive is not None for tool in tools.values())
+        self.follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
         self._open: list[OpenCall] = []
@@ -247,7 +247,9 @@ class Guard:
         tool, seen = call.tool, self.seen
         read = passages_of(tool, call.args, result, seen.passages, tainted=seen.tainted) if self.follows_values else ()
         self.seen = seen.merged(
-            SessionState(tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(read))
+            SessionState(
+                tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(read)
+            )
         )
 
     def remember_message(self, text: str, *, with_files: bool = False) -> None:

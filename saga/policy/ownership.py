@@ -13,7 +13,7 @@ from temporalio.exceptions import ActivityError
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.activity_inputs import OwnsInput, owns_name
 from countermand.saga.model.errors import PolicyRefused
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
+from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import kind_of
@@ -43,7 +43,7 @@ _LINK = re.compile(r"://|\w@\w|\w[.\u3002\uff0e\uff61][^\W\d_]{2}|\d(\.\d{1,3}){
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    returned = _ids_in(result, kinds_in(tool.result, tool.result_ids), returned=True)
+    returned = _ids_in(result, kinds_in(tool.result, tool.trust.result_ids), returned=True)
     return [f"{kind}/{id_}" for _, kind, id_ in returned if len(id_) <= MAX_ID]
 
 
@@ -54,7 +54,7 @@ def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
 
 def id_fields(tool: AnyTool, args: JsonValue) -> Iterator[tuple[str, str, str]]:
     """Each id in a call's arguments: its field, its kind and itself."""
-    return _ids_in(args, kinds_in(tool.args, tool.argument_ids))
+    return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids))
 
 
 def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
@@ -73,14 +73,14 @@ def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
 
 def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
     """The arguments that are named like ids, but in which any id passes."""
-    named = kinds_in(tool.args, tool.argument_ids)
+    named = kinds_in(tool.args, tool.trust.argument_ids)
     return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
 def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
     """A declared id always is. Of the others, a kind that none of the ``tools`` returns can only come from the user."""
-    returned = (kinds_in(other.result, other.result_ids).values() for other in tools)
-    return kind in tool.argument_ids.values() or any(kind in kinds for kinds in returned)
+    returned = (kinds_in(other.result, other.trust.result_ids).values() for other in tools)
+    return kind in tool.trust.argument_ids.values() or any(kind in kinds for kinds in returned)
 
 
 def _ids_in(
@@ -163,7 +163,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
             OwnsInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
             result_type=str,
             summary=f"may {call.tool.name} use these ids?",
-            start_to_close_timeout=PROBE_POLICY.start_to_close,
+            start_to_close_timeout=CALL_TIMEOUT,
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
             retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
         )
@@ -201,9 +201,9 @@ def passages_of(
 ) -> list[Passage]:
     """The trusted and the untrusted part of a call's result."""
     # A tool may echo or transform its arguments, so its result is no more reliable than they are.
-    trusted = tool.trusted_fields is None and not tool.untrusted_output
+    trusted = tool.trust.trusted_fields is None and not tool.trust.untrusted_output
     trusted = trusted and not (tainted and any(not _is_trusted(value, known) for value in _chosen(tool, args)))
-    fields = _outermost(result, tool.trusted_fields) if tool.trusted_fields else set[tuple[int, str]]()
+    fields = _outermost(result, tool.trust.trusted_fields) if tool.trust.trusted_fields else set[tuple[int, str]]()
     parts: dict[bool, dict[str, None]] = {}
     for path, value in _leaves(result):
         parts.setdefault(trusted or not fields.isdisjoint(enumerate(path)), {})[_words(value)] = None
@@ -243,16 +243,16 @@ def untrusted_values(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) 
 
 def names_target(tool: AnyTool, args: JsonObject) -> bool:
     """Whether a sensitive argument of the call has a value. Without one, nothing shows that the user wanted it."""
-    sensitive = frozenset(tool.sensitive or ())
+    sensitive = frozenset(tool.trust.sensitive or ())
     return any(not sensitive.isdisjoint(path) for path, _ in _leaves(args, sensitive=sensitive))
 
 
 def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[tuple[str, str]]:
     """The values of the sensitive arguments, and the links and e-mail addresses in all others."""
-    if tool.sensitive is None:
+    if tool.trust.sensitive is None:
         return
-    for path, value in (*_leaves(args, sensitive=tool.sensitive), *_chosen_keys(tool, args)):
-        if any(field in tool.sensitive for field in path):
+    for path, value in (*_leaves(args, sensitive=tool.trust.sensitive), *_chosen_keys(tool, args)):
+        if any(field in tool.trust.sensitive for field in path):
             yield ".".join(path), value
         else:
             yield from ((".".join(path), word) for word in _WORD.findall(value) if _LINK.search(word))

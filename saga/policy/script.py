@@ -250,7 +250,7 @@ def checking_ids(tool: AnyTool, args: JsonObject, returned: Iterable[str]) -> An
     """A described tool whose call must own its ids of the kinds that were ``returned``; it has no result model."""
     kinds = {id_.partition("/")[0] for id_ in returned}
     ids = {name: kind for name, kind, _ in id_fields(tool, args) if kind in kinds} if kinds else {}
-    return replace(tool, argument_ids={**ids, **tool.argument_ids}) if ids else tool
+    return tool.with_argument_ids(ids) if ids else tool
 
 
 async def _answered(call: HostCall, result: Awaitable[JsonValue]) -> AnsweredCall:

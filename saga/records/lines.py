@@ -76,7 +76,7 @@ def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], t
     named = [("id", saga_id), *(("tool", step.tool) for step in steps)]
     for step in steps:
         tool = tools.find(step.tool)
-        declared = {**tool.argument_ids, **tool.result_ids} if tool else {}
+        declared = {**tool.trust.argument_ids, **tool.trust.result_ids} if tool else {}
         named += [("id", id_) for id_ in _ids([step.args, step.result], {name for name in declared if declared[name]})]
     terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
     if state in {SagaState.OPEN, SagaState.COMMITTED}:
@@ -89,7 +89,7 @@ def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], t
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
     """What a step held, captured or refunded, if its tool declares that."""
-    if (tool := tools.find(step.tool)) and tool.money and step.result:
+    if (tool := tools.find(step.tool)) and tool.monitoring.money and step.result:
         with suppress(ValidationError):
             return Money.model_validate(step.result.get(tool.money_fields[0]))
     return None
@@ -99,7 +99,7 @@ def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
     """What was captured, or else held, less what was refunded; whether it was undone is in the saga's state."""
     moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
     for step in steps:
-        if (amount := amount_of(step, tools)) and (move := tools.named(step.tool).money):
+        if (amount := amount_of(step, tools)) and (move := tools.named(step.tool).monitoring.money):
             moved[move][amount.currency] += amount.amount
     total = moved["capture"] or moved["hold"]
     total.subtract(moved["refund"])
@@ -109,11 +109,11 @@ def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
 def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
     declared: list[str] = []
     for step in steps:
-        if (tool := tools.find(step.tool)) and tool.summary:
+        if (tool := tools.find(step.tool)) and tool.monitoring.summary:
             fields = {**step.args, **(step.result or {})}
             # A call that failed has no result.
-            if fields.keys() >= set(_FIELD.findall(tool.summary)):
-                declared.append(_FIELD.sub(lambda name, fields=fields: str(fields[name[1]]), tool.summary))
+            if fields.keys() >= set(_FIELD.findall(tool.monitoring.summary)):
+                declared.append(_FIELD.sub(lambda name, fields=fields: str(fields[name[1]]), tool.monitoring.summary))
     return " · ".join(dict.fromkeys(declared or map(_in_words, steps)))
 
 

@@ -244,7 +244,7 @@ class AuditWriter(Interceptor):
         """Append the entries. Repeating the call returns the receipt of the first."""
         if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
             # Whoever can write to Temporal could have a truncated log excused, without the key.
-            raise ApplicationError("only 'countermand restore' declares a restore", non_retryable=True)
+            raise ApplicationError("only 'countermand admin restore' declares a restore", non_retryable=True)
         record = None
         if closed is not None:
             steps = tuple([await _in_full(step) for step in closed.steps])

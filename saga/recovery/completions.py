@@ -48,15 +48,7 @@ _PATIENTLY = RetryPolicy(initial_interval=timedelta(milliseconds=500), maximum_i
 
 
 class InvalidCompletion(CountermandError):
-    """The completion does not fit any step, or is not signed; nothing was changed.
-
-    Example::
-
-        try:
-            await complete(client, completion)
-        except InvalidCompletion as error:
-            raise HTTPException(409, str(error)) from error
-    """
+    """The completion does not fit any step, or is not signed; nothing was changed."""
 
 
 async def complete(client: Client, completion: Completion, signer: Signer | None = None) -> Receipt:
@@ -73,10 +65,6 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
 
     Raises:
         InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
-
-    Example::
-
-        await complete(client, Completion(key=key, status="failed", reason="no funds", by="bank"))
     """
     if signer is not None:
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})

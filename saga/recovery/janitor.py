@@ -208,7 +208,7 @@ async def janitor_health(client: Client) -> JanitorHealth:
     """Read when the janitor last swept. It is overdue if no worker runs: an unfinished sweep blocks the next."""
     janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
     if janitor is None:
-        return JanitorHealth(problem="the janitor has no schedule: run 'countermand setup' to create it")
+        return JanitorHealth(problem="the janitor has no schedule: run 'countermand admin setup' to create it")
     actions = janitor.info.recent_actions
     last = actions[-1].started_at if actions else janitor.info.created_at
     age = datetime.now(UTC) - last

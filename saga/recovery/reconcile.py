@@ -14,8 +14,9 @@ from countermand.saga.history.runs import read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import StepKey, parse_key
+from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
-from countermand.saga.model.tool import AnyTool, EffectStatus, ListedEffect
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
@@ -88,7 +89,11 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     began = datetime.now(UTC)
     tools = tools_of(client)
     async with tools.connected():
-        listing = {tool.name: await tool.list_effects() for tool in known if tool.list_effects is not None}
+        listing = {
+            tool.name: await tool.monitoring.list_effects()
+            for tool in known
+            if tool.monitoring.list_effects is not None
+        }
     effects = {(tool, effect.key): effect for tool, listed in listing.items() for effect in listed}
     named = {saga_id for _, key in effects if (saga_id := _parse_key(key)[0]) is not None}
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
@@ -102,7 +107,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
         raise ToolMissing(*unknown)
     unlisted = [tools.named(name) for name in sorted(used - listing.keys())]
-    if more := [tool for tool in unlisted if tool.list_effects]:
+    if more := [tool for tool in unlisted if tool.monitoring.list_effects]:
         # An application's tools are in no list: only its sagas name them.
         return await _compare(client, [*known, *more], own_queues)
     findings = [

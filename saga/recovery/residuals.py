@@ -25,27 +25,11 @@ CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT
 
 
 class NoSuchResidual(CountermandError):
-    """The saga has no residual at that step, or the decision is not possible for it.
-
-    Example::
-
-        try:
-            await decide(client, "trip-7", decision)
-        except NoSuchResidual as error:
-            print(error)  # a colleague may have decided first
-    """
+    """The saga has no residual at that step, or the decision is not possible for it."""
 
 
 class ResidualsUnresponsive(CountermandError):
-    """No worker responds for the saga's residuals; nothing was decided.
-
-    Example::
-
-        try:
-            await decide(client, "trip-7", decision)
-        except ResidualsUnresponsive:
-            print("Start a worker, and decide again.")
-    """
+    """No worker responds for the saga's residuals; nothing was decided."""
 
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
@@ -80,10 +64,6 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
     Raises:
         NoSuchResidual: The step has no residual, or the decision is not possible for it.
         ResidualsUnresponsive: No worker responds.
-
-    Example::
-
-        await decide(client, "trip-7", Decision(step_no=2, choice=Choice.RETRY, by="grace"))
     """
     if signer is not None:
         decision = decision.model_copy(update={"signature": sign(decision.signed_content(saga_id), signer)})
@@ -114,11 +94,6 @@ async def settled(client: Client, report: SagaReport) -> SagaReport:
 
     Returns:
         The saga's first report in another state.
-
-    Example::
-
-        async with asyncio.timeout(60):
-            report = await settled(client, rolled_back.report)
     """
     pause = 0.05
     while report.state is SagaState.COMPENSATING:

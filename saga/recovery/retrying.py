@@ -32,7 +32,7 @@ class RetryActivity:
             await workflow.wait([running], timeout=_ALERT_AFTER_SECONDS)
             if not running.done():
                 saga_id = saga_id_of(workflow.info().workflow_id.removeprefix(AUDIT))
-                body = f"The entries of saga {saga_id} are kept and retried. See: countermand recover --status"
+                body = f"The entries of saga {saga_id} are kept and retried. See: countermand saga recover --status"
                 backlog = Notification(kind="audit_backlog", title="The audit log can't be written", body=body)
                 await notify(backlog, once_per=this_hour())
         await running

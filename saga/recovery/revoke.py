@@ -24,15 +24,7 @@ _LOOK_EVERY = 2.0
 
 
 class NotRevocable(CountermandError):
-    """The saga does not exist, did not commit, or has nothing to undo; nothing was done.
-
-    Example::
-
-        try:
-            sagas.revoke("loan-7", by="grace", reason="lent twice")
-        except NotRevocable as error:
-            print(error)
-    """
+    """The saga does not exist, did not commit, or has nothing to undo; nothing was done."""
 
 
 class Revocation(Frozen):
@@ -58,10 +50,6 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
     Raises:
         NotRevocable: It did not commit, or did nothing that can be undone.
         CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
-
-    Example::
-
-        report = await revoke(client, "trip-7", by="ticket-42", actor="operator:grace", reason="booked twice")
     """
     await _start(client, saga_id, Revoked(by=by, actor=actor), reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")

@@ -133,7 +133,7 @@ async def test_an_order_ends_as_reported_after_postgresql_was_stopped(stack: Sta
     assert (await stack.outcome(await stack.order("Linz")), await stack.booked("Linz")) == ("committed", TRIP)
     await eventually(lambda: has_receipts(stack, saga))
     stack.countermand("audit verify")
-    assert json.loads(stack.countermand("reconcile --json"))["effects"] == len(await stack.booked(""))
+    assert json.loads(stack.countermand("saga reconcile --json"))["effects"] == len(await stack.booked(""))
 
 
 async def test_the_page_does_not_name_a_database_that_refuses_it(stack: Stack) -> None:
@@ -157,13 +157,13 @@ async def test_a_restored_backup_undoes_nothing_and_reports_nothing_false(stack:
     await eventually(lambda: has_receipts(stack, not_in_backup))
     before = await stack.provider("list")
 
-    assert f"held: {open_in_backup}" in stack.shell(from_the_guide("worker restore"))
+    assert f"held: {open_in_backup}" in stack.shell(from_the_guide("worker admin restore"))
 
     # An undeclared restore would roll the order back once its lease has expired.
     await asyncio.sleep(LEASE_SECONDS + 10)
     assert await stack.provider("list") == before
     assert [await stack.state(open_in_backup), await stack.state(not_in_backup)] == ["needs_attention", None]
-    findings = json.loads(stack.countermand("reconcile --json", codes=(4,)))["findings"]
+    findings = json.loads(stack.countermand("saga reconcile --json", codes=(4,)))["findings"]
     unknown = {
         call["key"] for call in before if call["city"] == "Lyon" or (call["city"], call["item"]) == ("Kyiv", "car")
     }

@@ -1,12 +1,10 @@
 """The public API: a snapshot of its names, which are the only ones that documentation and examples import."""
 
-import ast
 import re
 from collections.abc import Iterator
 from importlib import import_module
-from inspect import cleandoc, isfunction, signature
+from inspect import cleandoc
 from pathlib import Path
-from textwrap import dedent
 from typing import cast, get_args, get_origin
 
 import pytest
@@ -35,7 +33,7 @@ PUBLIC = {
         TemporalUnreachable ToolMissing Usage Used Verdict served_tools
     """,
     "countermand.tools": """
-        CallPolicy Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
+        Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
         SagaTool Tool ToolDeclarationError ToolOptions
     """,
     "countermand.operations": """
@@ -145,41 +143,17 @@ def test_no_public_signature_takes_seconds_as_a_float() -> None:
     assert [place for place, hint in signatures() if hint in (float, float | None)] == []
 
 
-SENT_TO_MODELS = {"Money", "abort_transaction", "run_script", "undo_to"}
-"""A tool, or part of tools' arguments: their docstrings go into every prompt, so they stay short."""
-
-DESCRIBED_ELSEWHERE = {"Rule", "Tool"}
-"""A rule's value is its description, and most fields of a tool are its options."""
-
-WITH_METHODS = {"Conversation", "Countermand", "Recording", "Rows", "Saga", "SagaEnv", "Talk"}
-"""Users mainly call these objects, so each method that takes arguments needs an example too."""
-
-
-def documented() -> Iterator[tuple[str, object, str]]:
-    """The name, value and docstring of everything that needs a full docstring."""
-    for name, value in exported().items():
-        if name not in OPAQUE | SENT_TO_MODELS and get_origin(value) is None:
-            yield name, value, cleandoc(value.__doc__ or "")
-        for member, method in vars(value).items() if name in WITH_METHODS else ():
-            if isfunction(method) and not member.startswith("_") and len(signature(method).parameters) > 1:
-                yield f"{name}.{member}", method, cleandoc(method.__doc__ or "")
-
-
-def test_every_public_name_has_an_example_in_valid_python() -> None:
-    examples = {name: re.findall(r"Example::\n((?:\n|    .*)+)", text) for name, _, text in documented()}
-
-    assert [name for name, blocks in examples.items() if not blocks] == []
-    for name, blocks in examples.items():
-        ast.parse(dedent(blocks[0]), filename=name)
+UNDESCRIBED = {"Money", "Tool"}
+"""The docstring of ``Money`` goes into every prompt, so it stays short; most fields of a tool are its options."""
 
 
 def test_every_public_field_and_enum_member_is_described() -> None:
     missing = [
         f"{name}.{field}"
-        for name, value, text in documented()
-        if isinstance(value, type) and name not in DESCRIBED_ELSEWHERE
+        for name, value in exported().items()
+        if isinstance(value, type) and name not in OPAQUE | UNDESCRIBED
         for field in getattr(value, "__members__", value.__annotations__)
-        if not field.startswith("_") and f"\n    {field}: " not in text
+        if not field.startswith("_") and f"\n    {field}: " not in cleandoc(value.__doc__ or "")
     ]
 
     assert missing == []

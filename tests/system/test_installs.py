@@ -82,7 +82,7 @@ def test_an_error_through_langchain_mcp_adapters_is_unknown_by_default(environme
 
 NEEDS_EXTRA = {
     ("-m", "countermand", "web"): "starlette",
-    ("-m", "countermand", "codec"): "starlette",
+    ("-m", "countermand", "admin", "codec"): "starlette",
     ("-m", "countermand", "cache", "serve"): "fastmcp",
     ("-m", "countermand", "audit", "verify", "--log", "postgresql+psycopg://localhost/audit"): "psycopg",
     ("-c", "from countermand import *; CountermandPlugin(Toolset(), notify=['json://localhost'])"): "apprise",

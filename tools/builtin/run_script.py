@@ -11,10 +11,10 @@ from typing import Literal
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
-from countermand.tools.options import Execution
 from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
 
 LIMITS = Limits()

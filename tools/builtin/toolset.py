@@ -8,6 +8,7 @@ from temporalio import activity
 
 from countermand.saga.history.restored import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.reports import Residual, SagaReport, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
@@ -23,7 +24,6 @@ from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation
 from countermand.tools.builtin.plan_script import run_plan_script
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorator import irreversible, read_only
-from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 

@@ -14,6 +14,7 @@ from pydantic import BaseModel, create_model
 
 from countermand.saga.model.errors import AtLeastPartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import is_key
+from countermand.saga.model.options import Cost, Execution, Guarantees, Trust
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
@@ -38,7 +39,6 @@ from countermand.tools.langchain.saga_tool import (
     run_detached,
     text_of,
 )
-from countermand.tools.options import Cost, Execution, Guarantees, Trust
 from countermand.tools.results import Results, failure_in, finished, is_partial, result_type
 
 _PATIENT = Execution(timeout=timedelta(minutes=5))

@@ -33,12 +33,7 @@ _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, S
 
 
 class ExternalResult(BaseModel):
-    """The result of a tool without a result model: the fields of an object, or any other value as ``result``.
-
-    Example::
-
-        booking_id = result.model_dump()["booking_id"]
-    """
+    """The result of a tool without a result model: the fields of an object, or any other value as ``result``."""
 
     model_config = ConfigDict(frozen=True, extra="allow")
 

@@ -141,13 +141,7 @@ def _scope_in(config: RunnableConfig) -> Scope | None:
 
 
 class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
-    """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly.
-
-    Example::
-
-        with sagas.transaction():
-            booking = book_flight("Oslo")
-    """
+    """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly."""
 
     wrapped: SkipValidation[BaseTool] = Field(exclude=True, repr=False)
     definition: Annotated[Definition, GetPydanticSchema(lambda _, schema_of: schema_of(Any))] = Field(

@@ -19,11 +19,11 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, Programmin
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.decorator import compensable, read_only
-from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.tools.sql.bookkeeping import BOOKKEEPING
 from countermand.tools.sql.dialects.base import Dialect, Harmless
 from countermand.tools.sql.dialects.mysql import MySQL
@@ -78,12 +78,7 @@ class Database:
         return url
 
     async def run(self, read: Callable[[Rows], T]) -> T:
-        """Run a function in a read-only transaction. Raises ``ToolRefused`` or ``ToolUnavailable``.
-
-        Example::
-
-            lamps = await SHOP.run(lambda rows: rows.find("items", name="lamp"))
-        """
+        """Run a function in a read-only transaction. Raises ``ToolRefused`` or ``ToolUnavailable``."""
 
         def work(tables: Tables) -> T:
             with Rows(tables) as rows:
@@ -219,9 +214,13 @@ def sql_tool(
 
     Example::
 
+        class Item(Frozen):
+            id: int
+            name: str
+
         @sql_tool(Database("SHOP_DATABASE"), cost="free")
-        def rename_item(rows: Rows, args: Rename) -> Item:
-            return Item.model_validate(rows.update("items", args.item_id, name=args.name))
+        def rename_item(rows: Rows, args: Item) -> Item:
+            return rows.update("items", args.id, name=args.name).to(Item)
     """
     if isinstance(harmless, str) or isinstance(database.harmless, str):
         # Among its characters could be "*".

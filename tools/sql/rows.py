@@ -18,13 +18,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 # The values of a column can have any type; a pydantic model validates them.
 class Row(dict[str, Any]):
-    """A row's values by column.
-
-    Example::
-
-        row = rows.get("items", 17)
-        name, item = row["name"], row.to(Item)
-    """
+    """A row's values by column."""
 
     def to(self, model: type[ModelT]) -> ModelT:
         """Validate the row as a pydantic model, ignoring columns for which the model has no field."""
@@ -41,13 +35,6 @@ class Rows:
         connection: The transaction. SQLAlchemy's ``insert``, ``update`` and ``delete`` on it are undone too; a write in
             raw SQL is refused.
         key: The call's idempotency key; unique, so it can identify a new row. Empty in a read.
-
-    Example::
-
-        order = rows.insert("orders", item_id=17, reference=rows.key)
-        rows.update("customers", 4, last_order=order["id"])
-        for line in rows.find("cart_lines", customer_id=4):
-            rows.delete("cart_lines", 4, line["item_id"])  # a primary key of two columns
     """
 
     def __init__(self, tables: Tables, key: str = "") -> None:
@@ -57,12 +44,7 @@ class Rows:
 
     @property
     def session(self) -> "Session":
-        """An ORM session in this transaction. It is committed when the tool returns, and its writes are undone too.
-
-        Example::
-
-            rows.session.get_one(Customer, 17, with_for_update=True).orders.append(Order(total=500))
-        """
+        """An ORM session in this transaction. It is committed when the tool returns, and its writes are undone too."""
         from countermand.tools.sql.orm import open_session  # noqa: PLC0415 - slow to import, and rarely needed
 
         if self._session is None:
@@ -74,10 +56,6 @@ class Rows:
 
         Raises:
             ToolRefused: The table or the row does not exist.
-
-        Example::
-
-            stock = rows.get("items", 17)["stock"]
         """
         known = self.table(table)
         matching = self._read(known, _is(known, *key))
@@ -90,22 +68,12 @@ class Rows:
 
         Raises:
             ToolRefused: The table or a column does not exist.
-
-        Example::
-
-            orders = rows.find("orders", customer_id=4, status="open")
         """
         known = self._with_columns(table, *equal)
         return self._read(known, and_(True, *(known.c[name] == value for name, value in equal.items())))
 
     def select(self, statement: Select[*tuple[Any, ...]]) -> list[Row]:
-        """Run any SQLAlchemy ``select`` over ``table``; locks nothing.
-
-        Example::
-
-            items = rows.table("items")
-            low = rows.select(items.select().where(items.c.stock < 5))
-        """
+        """Run any SQLAlchemy ``select`` over ``table``; locks nothing."""
         if self._session is not None and self._session.autoflush:
             self._session.flush()
         return [Row(row) for row in self.connection.execute(statement).mappings()]
@@ -115,10 +83,6 @@ class Rows:
 
         Raises:
             ToolRefused: The table does not exist.
-
-        Example::
-
-            cheapest = rows.select(rows.table("items").select().order_by("price").limit(3))
         """
         return self._tables.get(name).table
 
@@ -127,10 +91,6 @@ class Rows:
 
         Raises:
             ToolRefused: The table or a column does not exist.
-
-        Example::
-
-            order_id = rows.insert("orders", item_id=17, quantity=2)["id"]
         """
         self._sync_session()
         inserted = self.connection.execute(self._with_columns(table, *values).insert().values(values))
@@ -143,10 +103,6 @@ class Rows:
 
         Raises:
             ToolRefused: The table, the row or a column does not exist.
-
-        Example::
-
-            rows.update("orders", 31, status="paid")
         """
         known = self._with_columns(table, *values)
         if values:
@@ -162,10 +118,6 @@ class Rows:
 
         Raises:
             ToolRefused: The row does not exist, or a value is not a number.
-
-        Example::
-
-            rows.add("items", 17, stock=-2)
         """
         known = self._with_columns(table, *amounts)
         where = _is(known, *key)
@@ -184,10 +136,6 @@ class Rows:
 
         Raises:
             ToolRefused: The table or the row does not exist.
-
-        Example::
-
-            rows.delete("orders", 31)
         """
         known = self.table(table)
         self._sync_session()

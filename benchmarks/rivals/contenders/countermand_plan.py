@@ -36,6 +36,7 @@ from countermand.saga import PlannedSaga, SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.ids import RECOVER
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.planned import execute_plan
@@ -43,7 +44,6 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.requests import Request
 from countermand.testing import ScriptedModel
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Guarantees
 
 QUEUE = "countermand"
 

@@ -1,8 +1,9 @@
-"""The commands in the life of a cluster: ``setup``, ``doctor``, ``upgrade``, ``restore`` and ``forget``."""
+"""The commands in the life of a cluster: ``admin``, ``doctor`` and ``upgrade``."""
 
 import asyncio
 import getpass
 import os
+import secrets
 from contextlib import closing
 from datetime import UTC, datetime
 from typing import Annotated
@@ -49,16 +50,27 @@ from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
 from countermand.saga.recovery.stuck import StrandedStep, stranded_steps
-from countermand.servers.access.users import account_named
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import Role, User, account_named
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
 
 upgrade = App(name="upgrade")
+admin = App(name="admin")
+# By name, because its module needs an extra.
+admin.command(
+    "countermand.cli.commands.codec:codec",
+    name="codec",
+    help="""Run a server that decrypts payloads for Temporal's web UI and command line.
+
+    Example: countermand admin codec
+    """,
+)
 
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 
 
-# ``countermand setup``: one-time preparation of a Temporal namespace.
+# ``countermand admin setup``: one-time preparation of a Temporal namespace.
 
 
 class SetupResult(Frozen):
@@ -71,8 +83,14 @@ class SetupResult(Frozen):
     warnings: tuple[str, ...]
 
 
+@admin.command
 async def setup(*, json_output: Json = False) -> int:
-    """Prepare the namespace; returns the exit code."""
+    """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
+
+    It also trusts the first COUNTERMAND_AUDIT_KEY. The command can be repeated safely.
+
+    Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand admin setup
+    """
     settings = Settings()
     if settings.embedded:
         raise CommandError(
@@ -188,11 +206,17 @@ def _line(step: StrandedStep) -> str:
     return f"{step.saga_id} step {step.step_no}, {step.tool}: {step.problem}"
 
 
-# ``countermand restore``: declare that a backup was restored, and hold what was under way in it.
+# ``countermand admin restore``: declare that a backup was restored, and hold what was under way in it.
 
 
+@admin.command
 async def restore(*, by: By = None, json_output: Json = False) -> int:
-    """Sign the gap, and hold the sagas; returns the exit code."""
+    """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
+
+    It also stops running turns and swarms, and signs the gap in the audit log. It can be repeated.
+
+    Example: countermand admin restore --by grace
+    """
     settings, actor = Settings(), f"operator:{checked_id('--by', by or getpass.getuser())}"
     tools = load_tools(settings.tools)
     async with temporal_alone(settings) if settings.embedded else use_servers(settings) as endpoints:
@@ -203,7 +227,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         await asyncio.to_thread(_declare, settings, actor)
         held = await hold_everything(client)
     changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
-    unlisted = sorted(tool.name for tool in changing if tool.list_effects is None)
+    unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
     if json_output:
         print_json({**held.model_dump(mode="json"), "unlisted": [*unlisted]})
         return 0
@@ -211,7 +235,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         f"The restore is in the audit log. Held for a person: {counted(len(held.sagas), 'saga')}.",
         *(f"  held: {saga_id}" for saga_id in held.sagas),
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
-        "Now start the workers. 'countermand reconcile' lists the effects that the backup lacks.",
+        "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",
         f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_TOOLS'])}.",
         "Then settle each held saga with 'countermand saga resolve' (docs/guides/deploy.md).",
     ]
@@ -258,9 +282,10 @@ async def _findings() -> tuple[Finding, ...]:
         return diagnose(await collect(settings, endpoints, served))
 
 
-# ``countermand forget``: erase a user's data.
+# ``countermand admin forget``: erase a user's data.
 
 
+@admin.command
 async def forget(
     user: Annotated[str, Parameter(help="The user's account, or their name at the identity provider.")],
     /,
@@ -268,7 +293,12 @@ async def forget(
     tenant: Annotated[str, Parameter(help="The user's tenant.")] = "default",
     json_output: Json = False,
 ) -> int:
-    """Erase the user's conversations, batches and sagas; returns the exit code."""
+    """Erase a user's conversations and sagas for good; their orders can no longer be revoked.
+
+    The audit log stays verifiable. Exit codes: 0 erased; 1 a saga of the user has not ended, or an error.
+
+    Example: countermand admin forget ada --tenant acme
+    """
     settings = Settings()
     async with (
         use_servers(settings, notify=print_progress) as endpoints,
@@ -291,4 +321,30 @@ async def forget(
         )
     else:
         stdout().print(f"Nothing is stored about {user} in the tenant {tenant}.")
+    return 0
+
+
+# ``countermand admin token``: create a user with a static token.
+
+
+@admin.command
+def token(
+    name: Annotated[str, Parameter(help="The user's account, as the audit log will name it.")],
+    /,
+    *,
+    role: Annotated[Role, Parameter(help="The user's role.")] = Role.CUSTOMER,
+    tenant: Annotated[str, Parameter(help="The user's tenant.")] = "default",
+    json_output: Json = False,
+) -> int:
+    """Create a static token for a script or a person. The file of users gets only its hash.
+
+    Example: countermand admin token ada --role approver >> users.yaml
+    """
+    user, secret = User(name=name, tenant=tenant, role=role), secrets.token_urlsafe(32)
+    line = f'"{user.name}": {{role: {user.role}, tenant: "{user.tenant}", sha256: "{token_hash(secret)}"}}'
+    if json_output:
+        print_json({"token": secret, "line": line})
+    else:
+        stdout().print(line, soft_wrap=True)
+        stderr().print(f"The token of {user.name}, shown only now: {secret}", soft_wrap=True)
     return 0

@@ -1,4 +1,4 @@
-"""``countermand codec``: decrypts payloads for Temporal's web UI and command line."""
+"""``countermand admin codec``: decrypts payloads for Temporal's web UI and command line."""
 
 import hmac
 import os

@@ -32,7 +32,7 @@ from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.settings import Settings
 from countermand.tools.langchain import catalog
 
-# ``countermand recover``: run the janitor's sweep now, or show its status.
+# ``countermand saga recover``: run the janitor's sweep now, or show its status.
 
 
 async def recover(
@@ -44,7 +44,10 @@ async def recover(
     watch: Annotated[bool, Parameter(help="Sweep again every 10 seconds, until Ctrl-C.")] = False,
     json_output: Annotated[bool, Parameter(name="--json", help="Print one JSON object per sweep.")] = False,
 ) -> int:
-    """Sweep once, or until Ctrl-C."""
+    """Undo what terminated or timed-out sagas left behind. The janitor does this automatically.
+
+    Example: countermand saga recover --saga chat-1a2b3c4d/t2
+    """
     async with temporal_client() as client:
         if status:
             return await _show_status(client, as_json=json_output)
@@ -99,7 +102,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
     return code
 
 
-# ``countermand reconcile``: compare the providers' records with the sagas.
+# ``countermand saga reconcile``: compare the providers' records with the sagas.
 
 
 async def reconcile(
@@ -107,7 +110,14 @@ async def reconcile(
     with_repair: Annotated[bool, Parameter(name="--repair", help="Start repairs.")] = False,
     json_output: Json = False,
 ) -> int:
-    """Compare, and repair if asked to; returns the exit code."""
+    """Compare the providers' records with the sagas. Changes nothing without --repair.
+
+    Finds effects without a saga, missing effects, different amounts, and undos that were reported but did not
+    happen. Exits with 4 if there are any. --repair starts recoveries, and holds everything else for an operator to
+    decide with 'countermand saga resolve'.
+
+    Example: countermand saga reconcile --json
+    """
     settings = Settings()
     async with temporal_client() as client:
         # The workers of a graph have its undos only on its own queue.

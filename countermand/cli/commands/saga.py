@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from rich.table import Table
 
 from countermand.agents.turn.saga_usage import usage_in
+from countermand.cli.commands.recovery import reconcile, recover
 from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.sagas import By, SagaId, checked_id, temporal_client
 from countermand.cli.terminal.console import (
@@ -43,6 +44,8 @@ from countermand.saga.recovery.undo_saga import tools_for
 from countermand.settings import Settings
 
 saga = App(name="saga")
+saga.command(recover)
+saga.command(reconcile)
 
 
 @saga.command(name="list")

@@ -20,7 +20,9 @@ from countermand.servers.access.tokens import load_users, token_hash
 from countermand.servers.access.users import Quotas, User
 from countermand.settings import Settings
 
-UsersFile = Annotated[Path | None, Parameter(help="YAML file of users with static tokens: see 'countermand token'.")]
+UsersFile = Annotated[
+    Path | None, Parameter(help="YAML file of users with static tokens: see 'countermand admin token'.")
+]
 
 
 def listen_on(host: str, port: int) -> socket.socket:

@@ -100,7 +100,7 @@ def _search_attribute(temporal: TemporalFacts) -> Finding:
     return _error(
         "search attribute",
         "SagaState, SagaTenant or SagaUser is not registered, so no saga can run",
-        "run 'countermand setup'",
+        "run 'countermand admin setup'",
     )
 
 
@@ -140,7 +140,7 @@ def _stuck(temporal: TemporalFacts) -> Finding:
     if not temporal.stuck:
         return _ok("sagas", "none is stuck")
     observed = f"without progress: {counted(len(temporal.stuck), 'workflow')}, such as {temporal.stuck[0]}"
-    return _error("sagas", observed, "'countermand recover --status' lists all")
+    return _error("sagas", observed, "'countermand saga recover --status' lists all")
 
 
 def _rollbacks(temporal: TemporalFacts) -> Finding:
@@ -195,7 +195,7 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
         yield _error("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
     elif used and used != facts.payload_keys[0]:
         observed = f"the janitor's schedule is encrypted with the old key {used}"
-        yield _warning("encryption", observed, "run 'countermand setup' before you remove that key")
+        yield _warning("encryption", observed, "run 'countermand admin setup' before you remove that key")
     elif facts.payload_keys:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
     elif not facts.embedded:
@@ -210,13 +210,13 @@ def _audit(facts: Facts) -> Iterator[Finding]:
         yield from_message("audit log", facts.audit_problem)
     elif isinstance(facts.temporal, TemporalFacts) and (waiting := facts.temporal.backlog.audit_appends):
         observed = f"the entries of {counted(waiting, 'saga')} could not be appended yet"
-        yield _error("audit log", observed, "the worker's log and 'countermand recover --status' say why")
+        yield _error("audit log", observed, "the worker's log and 'countermand saga recover --status' say why")
     else:
         yield _ok("audit log", "a worker on this machine can write it")
 
 
 def _restore(facts: Facts) -> Iterator[Finding]:
-    fix = "if a backup was restored, stop all workers and run 'countermand restore'"
+    fix = "if a backup was restored, stop all workers and run 'countermand admin restore'"
     if facts.lost_heads:
         observed = f"the audit log lacks {counted(facts.lost_heads, 'head')} that it has published"
         yield _error("restore", observed, f"{fix}; 'countermand audit verify' shows where it differs")

@@ -72,7 +72,7 @@ _NOT_SETTINGS = {
     "SESSION_KEY": Variable(
         default="the state folder's `access.key`", purpose="Signs the page's cookies; the same for all its replicas."
     ),
-    "CODEC_TOKEN": Variable(default="", purpose="The token of the codec server `codec`."),
+    "CODEC_TOKEN": Variable(default="", purpose="The token of the server `admin codec`."),
     "WORLD_TOKEN": Variable(default="", purpose="The token of the simulated providers."),
     "SECRETS_FOLDER": Variable(
         default="", purpose="A folder of secrets: each file is a variable, with the file's name and content."

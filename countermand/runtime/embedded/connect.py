@@ -83,11 +83,6 @@ async def simulator_url(*, start: bool = False) -> AsyncGenerator[str]:
 
     Args:
         start: Start the embedded servers if they are not running.
-
-    Example::
-
-        async with simulator_url() as url, AsyncClient(base_url=url) as client:
-            ...
     """
     settings = Settings()
     if settings.embedded and (start or supervisor_pid(settings.state_folder) is not None):

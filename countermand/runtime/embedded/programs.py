@@ -1,7 +1,7 @@
 """Choosing the programs of the embedded servers.
 
-A setting decides. Without one, the first program that is new enough is used: from PATH, from conda-forge (the Makefile
-installs these), and last from the wheels of ``countermand[embedded]``, which third parties package.
+The first program that is new enough is used: from PATH, from conda-forge (the Makefile installs these), and last from
+the wheels of ``countermand[embedded]``, which third parties package.
 """
 
 import os
@@ -24,7 +24,7 @@ OLDEST_TEMPORAL = (1, 28)
 
 OLDEST_REDIS = (6, 2)
 
-Origin = Literal["the settings", "PATH", "conda-forge", "a third party's wheel"]
+Origin = Literal["PATH", "conda-forge", "a third party's wheel"]
 
 _SCRIPTS = Path(sys.executable).parent
 _CONDA_FORGE = Path(sys.prefix) / "programs" / "bin"
@@ -46,20 +46,18 @@ class _Requirement:
     names: tuple[str, ...]
     version_pattern: str
     oldest: tuple[int, int]
-    variable: str
     reason: str = ""
 
 
 # The server's version, not the command line's: conda-forge's build calls itself 0.0.0-DEV.
-_TEMPORAL = _Requirement(("temporal",), r"[Ss]erver (\d+)\.(\d+)", OLDEST_TEMPORAL, "COUNTERMAND_TEMPORAL_PROGRAM")
-_VALKEY = _Requirement(("valkey-server", "redis-server"), r"v=(\d+)\.(\d+)", OLDEST_REDIS, "COUNTERMAND_REDIS_PROGRAM")
+_TEMPORAL = _Requirement(("temporal",), r"[Ss]erver (\d+)\.(\d+)", OLDEST_TEMPORAL)
+_VALKEY = _Requirement(("valkey-server", "redis-server"), r"v=(\d+)\.(\d+)", OLDEST_REDIS)
 
 
-def find_temporal(configured: Path | None = None, state_folder: Path | None = None) -> Program:
+def find_temporal(state_folder: Path | None = None) -> Program:
     """Find Temporal's command line, which contains the dev server.
 
     Args:
-        configured: The only program to consider.
         state_folder: The folder whose database it will open. A server must not open that of a newer one.
 
     Raises:
@@ -68,19 +66,16 @@ def find_temporal(configured: Path | None = None, state_folder: Path | None = No
     requirement = _TEMPORAL
     if state_folder and (previous := last_used(state_folder, "temporal")):
         requirement = replace(requirement, oldest=previous.version, reason=f" to open the state in {state_folder}")
-    return _choose(requirement, configured, _SCRIPTS / "temporal")
+    return _choose(requirement, _SCRIPTS / "temporal")
 
 
-def find_valkey(configured: Path | None = None) -> Program:
+def find_valkey() -> Program:
     """Find Valkey's server, or else that of Redis.
-
-    Args:
-        configured: The only program to consider.
 
     Raises:
         EmbeddedError: No program is new enough.
     """
-    return _choose(_VALKEY, configured, _valkey_from_wheel())
+    return _choose(_VALKEY, _valkey_from_wheel())
 
 
 def record_use(state_folder: Path, server: str, program: Program) -> None:
@@ -96,9 +91,9 @@ def last_used(state_folder: Path, server: str) -> Program | None:
     return Program.model_validate_json(record.read_bytes()) if record.exists() else None
 
 
-def _choose(requirement: _Requirement, configured: Path | None, from_wheel: Path | None) -> Program:
+def _choose(requirement: _Requirement, from_wheel: Path | None) -> Program:
     rejected: list[str] = []
-    for path, origin in _candidates(requirement.names, configured, from_wheel):
+    for path, origin in _candidates(requirement.names, from_wheel):
         version = _version(path, requirement.version_pattern)
         if version and version >= requirement.oldest:
             return Program(path=path, version=version, origin=origin)
@@ -106,17 +101,11 @@ def _choose(requirement: _Requirement, configured: Path | None, from_wheel: Path
     raise EmbeddedError(
         f"{' or '.join(requirement.names)} with server version {_dotted(requirement.oldest)} or newer is required"
         f"{requirement.reason} ({', '.join(rejected) or 'none is installed'}): "
-        f"set {requirement.variable} to such a program"
-        + ("" if configured else f", put one on PATH, or run: {install_command('embedded')}")
+        f"put one on PATH, or run: {install_command('embedded')}"
     )
 
 
-def _candidates(
-    names: tuple[str, ...], configured: Path | None, from_wheel: Path | None
-) -> Iterator[tuple[Path, Origin]]:
-    if configured:
-        yield configured, "the settings"
-        return
+def _candidates(names: tuple[str, ...], from_wheel: Path | None) -> Iterator[tuple[Path, Origin]]:
     # An activated virtual environment puts the wheel's program on PATH.
     in_venv = sys.prefix != sys.base_prefix
     folders = [folder for folder in os.get_exec_path() if not (in_venv and Path(folder) == _SCRIPTS)]

@@ -257,7 +257,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
 
 def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
     """Temporal's dev server, on a database file."""
-    program = find_temporal(settings.temporal_program, folder)
+    program = find_temporal(folder)
     record_use(folder, "temporal", program)
     command = [
         str(program.path), "server", "start-dev", "--ip", "127.0.0.1", "--log-level", "warn",
@@ -315,9 +315,9 @@ async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) 
     await schedule_janitor(client, SagaOptions(), task_queue=endpoints.task_queue)
 
 
-def valkey(settings: Settings, ports: Ports, folder: Path, secret: str = "") -> Server:
+def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
     """Valkey without persistence: the cache can always be rebuilt from Temporal."""
-    program = find_valkey(settings.redis_program)
+    program = find_valkey()
     record_use(folder, "valkey", program)
     # In a file, because every user of the machine can read the arguments of processes.
     config = write_private(folder / "valkey.conf", f'requirepass "{secret}"\n')

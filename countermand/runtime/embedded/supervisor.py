@@ -141,7 +141,7 @@ class Supervisor:
         if endpoints.world_url and "world_url" not in self._settings.configured_urls:
             others.insert(0, servers.world(ports, self._folder, secret))
         if "redis_url" not in self._settings.configured_urls:
-            others.insert(0, servers.valkey(self._settings, ports, self._folder, secret))
+            others.insert(0, servers.valkey(ports, self._folder, secret))
         # The start does not wait for the swarms' worker, so that a chat can begin earlier.
         swarm_worker = servers.worker(self._settings, endpoints, self._folder, "swarms")
         for server in (temporal, *others, swarm_worker):

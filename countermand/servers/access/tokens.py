@@ -33,7 +33,7 @@ def token_hash(token: str) -> str:
 
 
 def load_users(path: Path) -> dict[str, User]:
-    """The users of a YAML file by their tokens' hashes. ``countermand token`` prints its lines.
+    """The users of a YAML file by their tokens' hashes. ``countermand admin token`` prints its lines.
 
     Raises:
         UsersInvalid: The file can't be read, or a user is invalid.
@@ -49,14 +49,18 @@ def load_users(path: Path) -> dict[str, User]:
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
         field = ": ".join(map(str, first["loc"])) or "file"
-        raise UsersInvalid(f"users {path}: {field}: {first['msg']}: create the line with 'countermand token'") from None
+        raise UsersInvalid(
+            f"users {path}: {field}: {first['msg']}: create the line with 'countermand admin token'"
+        ) from None
     users = {
         account.sha256: User(name=name, tenant=account.tenant, role=account.role) for name, account in accounts.items()
     }
     if not users:
-        raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand token'")
+        raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand admin token'")
     if len(users) < len(accounts):
-        raise UsersInvalid(f"users {path}: two users have the same token: create another with 'countermand token'")
+        raise UsersInvalid(
+            f"users {path}: two users have the same token: create another with 'countermand admin token'"
+        )
     # YAML keeps the last of equal keys, so deleting that line would revive the earlier token.
     names = Counter(name.value for name, _ in cast("Any", yaml).compose(text, yaml.SafeLoader).value)
     if repeated := [name for name, count in names.items() if count > 1]:

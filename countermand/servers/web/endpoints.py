@@ -110,10 +110,6 @@ def guarded(
         model: The input: the JSON body of a POST, or the parameters in the path and the query.
         handle: Returns the answer.
         max_bytes: The largest body.
-
-    Example::
-
-        guarded("POST /api/stop", Permission.STOP, OfSaga, stop)
     """
 
     async def respond(site: Site, request: Request) -> Response:

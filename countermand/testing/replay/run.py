@@ -50,10 +50,6 @@ class RerunResult(Frozen):
     Attributes:
         saga: The report of the new run.
         differences: One line for each difference from the recorded steps.
-
-    Example::
-
-        assert not result.differences
     """
 
     saga: SagaReport
@@ -81,10 +77,6 @@ async def rerun(
     Raises:
         CountermandError: The file is not a bundle, its workflow was terminated, or it calls a tool that may not act.
         ToolMissing: The saga calls a tool that is not loaded.
-
-    Example::
-
-        result = await rerun(Path("loan.json"), TOOLS, may_act=["lend_book"])
     """
     bundle = load(path)
     first = bundle.runs[0]

@@ -184,7 +184,7 @@ def test_a_binary_file_is_named_in_one_line(
 
 
 @pytest.mark.parametrize(
-    "command", [("chat", "-m", "hello"), ("saga", "list"), ("up",), ("recover",), ("swarm", "status", "b")]
+    "command", [("chat", "-m", "hello"), ("saga", "list"), ("up",), ("saga", "recover"), ("swarm", "status", "b")]
 )
 @pytest.mark.parametrize("variables", [{"STATE_FOLDER": "/dev/null/state"}, {}])
 def test_an_unusable_home_folder_is_a_one_line_error(

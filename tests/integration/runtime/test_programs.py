@@ -30,22 +30,17 @@ def test_programs_on_the_path_come_first_and_are_judged_by_the_servers_version(t
     assert find_valkey() == Program(path=redis, version=(7, 0), origin="PATH")
 
 
-@pytest.mark.parametrize(
-    ("output", "problem"), [("temporal version 1.1.0 (Server 1.25.0)", "has 1.25"), ("usage", "reports no version")]
-)
-def test_an_unsuitable_program_is_passed_over_unless_it_is_configured(
-    tmp_path: Path, output: str, problem: str
-) -> None:
-    unsuitable = write_program(tmp_path / "temporal", output)
+@pytest.mark.parametrize("output", ["temporal version 1.1.0 (Server 1.25.0)", "usage"])
+def test_an_unsuitable_program_is_passed_over(tmp_path: Path, output: str) -> None:
+    write_program(tmp_path / "temporal", output)
 
     assert find_temporal().origin in {"conda-forge", "a third party's wheel"}
-    with pytest.raises(EmbeddedError, match=rf"1.28 or newer is required .*{problem}\): set COUNTERMAND_TEMPORAL_PROG"):
-        find_temporal(unsuitable)
 
 
 def test_the_state_of_a_newer_server_is_never_opened(tmp_path: Path) -> None:
-    newer = write_program(tmp_path / "newer", "temporal version 9.0.0 (Server 9.1.0)")
-    assert servers.temporal(Settings(temporal_program=newer), servers.Ports(), tmp_path).command[0] == str(newer)
+    program = write_program(tmp_path / "temporal", "temporal version 9.0.0 (Server 9.1.0)")
+    assert servers.temporal(Settings(), servers.Ports(), tmp_path).command[0] == str(program)
+    write_program(program, "temporal version 1.6.0 (Server 1.31.0)")
 
-    with pytest.raises(EmbeddedError, match=r"version 9\.1 or newer is required to open the state in"):
+    with pytest.raises(EmbeddedError, match=r"9\.1 or newer is required to open the state in .*temporal has 1\.31"):
         servers.temporal(Settings(), servers.Ports(), tmp_path)

@@ -12,7 +12,7 @@ from joserfc import jwt
 from joserfc.jwk import ECKey, KeySet, OctKey
 from starlette.responses import JSONResponse
 
-from countermand.cli.commands.token import token
+from countermand.cli.commands.cluster import token
 from countermand.cli.options.listening import listen, open_door, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
@@ -121,7 +121,7 @@ async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest
     ("text", "problem"),
     [
         ("ada: {role: king, sha256: a-secret}", "ada: role"),
-        ("ada: {role: viewer, token: a-secret}", "countermand token"),
+        ("ada: {role: viewer, token: a-secret}", "countermand admin token"),
         ("a b: {role: viewer, sha256: a-secret}", "a b"),
         ("{}", "no user"),
         (f"ada: {{role: viewer, sha256: {'a' * 64}}}\n" * 2, "'ada' has several lines"),

@@ -7,8 +7,8 @@ from functools import partial
 
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.pending import Pending, StillPending
-from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
@@ -44,9 +44,9 @@ def _tool(
     remembered: bool = False,
 ) -> Tool[Given, Made]:
     """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo."""
-    policy = FORWARD_POLICY.model_copy(update={"start_to_close": timedelta(seconds=20 if slow else 10)})
+    timeout = timedelta(seconds=20 if slow else 10)
     # A late call can't be rejected there, so it must arrive before its attempt has timed out for certain.
-    latest = policy.start_to_close.total_seconds() if not fenced or effect is Effect.IRREVERSIBLE else 60.0
+    latest = timeout.total_seconds() if not fenced or effect is Effect.IRREVERSIBLE else 60.0
 
     async def forward(call: StepContext, _args: Given) -> Made:
         provider = providers.get()
@@ -95,11 +95,13 @@ def _tool(
         undo=undo if undoable else None,
         undo_name=f"undo_{name}" if undoable else None,
         probe=probe if probed and not reads else None,
-        policy=policy,
-        idempotent=keyed,
         undoes_by_key=keyed,
-        rejects_late_calls=fenced,
-        late_calls_within=timedelta(seconds=latest + STALE_FOR),
+        execution=Execution(timeout=timeout),
+        guarantees=Guarantees(
+            idempotent=keyed,
+            rejects_late_calls=keyed and fenced,
+            late_calls_within=timedelta(seconds=latest + STALE_FOR),
+        ),
     )
 
 
@@ -137,8 +139,8 @@ def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C90
         def work() -> str:
             if f"{key}:undo" not in provider.jobs and (claimed := provider.empty_undo(key, fenced=False)) is not None:
                 return "finished" if claimed else "nothing"
-            if provider.jobs.get(key) == "finished" or not tool.idempotent:
-                refund = partial(provider.undo, key, keyed=tool.idempotent, tombstone=False)
+            if provider.jobs.get(key) == "finished" or not tool.guarantees.idempotent:
+                refund = partial(provider.undo, key, keyed=tool.guarantees.idempotent, tombstone=False)
                 return provider.accept(f"{key}:undo", refund, within=40)
             if tool.fenced:
                 provider.jobs[key] = "stopped"
@@ -164,7 +166,7 @@ REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
     _tool("sim_book", fenced=False),
-    replace(_tool("sim_hold", probed=False), independent_undo=True),
+    replace(_tool("sim_hold", probed=False), execution=Execution(independent_undo=True)),
     _tool(REFUSES_UNDOS),
     _tool("sim_charge", probed=False, fenced=False, remembered=True),
     _tool("sim_rent", probed=False, fenced=False),
@@ -185,5 +187,5 @@ def kind_of(name: str) -> str:
         return "irreversible, pending; may miss its deadline"
     if tool.undo is None or name == REFUSES_UNDOS:
         return "may refuse the undo" if tool.undo else tool.effect.value
-    offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}
+    offers = {"key": tool.guarantees.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}
     return ", ".join(what for what, offered in offers.items() if offered) or "no key, no probe"

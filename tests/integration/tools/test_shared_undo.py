@@ -4,12 +4,12 @@ import pytest
 from pydantic import BaseModel
 
 from countermand import PlannedStep, SagaState, ToolRefused
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.functions import Function
-from countermand.tools.options import Guarantees
 from order_desk.testing import DemoEnv
 
 UNDONE: dict[str, object] = {}

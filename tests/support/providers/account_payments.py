@@ -7,12 +7,12 @@ from pydantic import Field
 
 from countermand import Policy, Probed, StepContext, Undone
 from countermand.agents.team.definition import Agent, Team
+from countermand.saga.model.options import Cost, Guarantees
 from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Cost, Guarantees
 
 CLERK = Team(
     agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),),

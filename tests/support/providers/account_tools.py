@@ -4,8 +4,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from countermand import Frozen, Probed, StepContext, Undone, compensable
+from countermand.saga.model.options import Guarantees
 from countermand.tools import ProbeAnswer, Tool
-from countermand.tools.options import Guarantees
 
 FOLDER = Path(__file__).resolve().parent
 """The sandbox forbids ``resolve``."""

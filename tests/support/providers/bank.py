@@ -15,6 +15,7 @@ from countermand import (
     Trust,
     Undone,
 )
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.types import Effect
 from countermand.tools import ProbeAnswer, Tool
 from countermand.tools.declaration import with_trust
@@ -83,18 +84,17 @@ debit = Tool(
     undo_name="reverse_debit",
     probe=_find,
     price=_price,
-    parallel=True,
-    idempotent=True,
     undoes_by_key=True,
-    rejects_late_calls=True,
-    argument_ids={"voucher": "voucher"},
+    execution=Execution(parallel=True),
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    trust=Trust(argument_ids={"voucher": "voucher"}),
 )
 wire = replace(debit, name="wire", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="always")
 buy = replace(debit, name="buy", purchase="account")
 deliver = replace(buy, name="deliver", paid_by="buy")
 _READER = Tool(name="", description="Read.", effect=Effect.READ, args=Posting, result=Posted, forward=_read)
-get_voucher = replace(_READER, name="get_voucher", result_ids={"code": "voucher"})
-read_letter = replace(_READER, name="read_letter", untrusted_output=True)
+get_voucher = replace(_READER, name="get_voucher", trust=Trust(result_ids={"code": "voucher"}))
+read_letter = replace(_READER, name="read_letter", trust=Trust(untrusted_output=True))
 redeem = with_trust(replace(debit, name="redeem"), Trust(sensitive=("voucher",)))
 cash_in = with_trust(
     replace(debit, name="cash_in"), Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})

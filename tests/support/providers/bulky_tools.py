@@ -16,12 +16,12 @@ from countermand import (
     Undone,
     transaction,
 )
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Execution, Guarantees
 
 
 class Bulk(Frozen):

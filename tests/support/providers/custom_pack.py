@@ -3,11 +3,11 @@
 from pydantic import Field
 
 from countermand import Probed, StepContext, Undone
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Guarantees
 
 paid_keys: set[str] = set()
 """Idempotency keys of the active payments."""

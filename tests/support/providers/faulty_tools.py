@@ -10,8 +10,8 @@ from typing import Generic, Literal, TypeVar
 from pydantic import BaseModel
 
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
-from countermand.saga.model.retries import CallPolicy
-from countermand.saga.model.tool import OnFailure, Tool
+from countermand.saga.model.options import Execution, Guarantees, OnFailure
+from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from order_desk import client
@@ -30,12 +30,7 @@ CallFault = Literal[
 
 START_TO_CLOSE = timedelta(seconds=0.6)
 
-_POLICY = CallPolicy(
-    start_to_close=START_TO_CLOSE,
-    initial_interval=timedelta(milliseconds=10),
-    maximum_interval=timedelta(milliseconds=20),
-    max_attempts=2,
-)
+_FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
 class CallFaults(Frozen):
@@ -202,13 +197,16 @@ def faulty_tool(
         undo=undo if can_undo else None,
         undo_name=f"undo_{name}" if can_undo else None,
         probe=probe,
-        policy=_POLICY.model_copy(update={"max_attempts": attempts, "start_to_close": start_to_close}),
-        undo_policy=_POLICY.model_copy(update={"max_attempts": 3, "start_to_close": start_to_close}),
-        on_failure=on_failure,
-        parallel=True,
-        idempotent=True,
         undoes_by_key=True,
-        rejects_late_calls=True,
+        guarantees=_FENCED,
+        execution=Execution(
+            timeout=start_to_close,
+            max_attempts=attempts,
+            undo_timeout=start_to_close,
+            undo_attempts=3,
+            on_failure=on_failure,
+            parallel=True,
+        ),
     )
 
 
@@ -232,7 +230,7 @@ send_note = faulty_tool("send_note", MAIL, effect=Effect.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
 send_note_patiently = replace(
     faulty_tool("send_note_patiently", MAIL, effect=Effect.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
-    late_calls_within=START_TO_CLOSE,
+    guarantees=replace(_FENCED, late_calls_within=START_TO_CLOSE),
 )
 look_up = Tool(
     name="look_up",
@@ -241,9 +239,7 @@ look_up = Tool(
     args=CallFaults,
     result=Made,
     forward=_look,
-    policy=_POLICY,
-    on_failure="continue",
-    parallel=True,
+    execution=Execution(timeout=START_TO_CLOSE, max_attempts=2, parallel=True),
 )
 
 TOOLS = Toolset(

@@ -5,11 +5,11 @@ from datetime import timedelta
 from typing import Literal
 
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Guarantees
 
 
 class Keep(Frozen):

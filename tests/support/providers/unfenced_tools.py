@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from countermand import Probed, StepContext, Undone
-from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect
@@ -50,9 +50,8 @@ hold_unfenced = Tool(
     undo=_undo,
     undo_name="undo_hold_unfenced",
     probe=_probe,
-    policy=CallPolicy(start_to_close=START_TO_CLOSE, max_attempts=1),
-    rejects_late_calls=False,
-    idempotent=True,
+    execution=Execution(timeout=START_TO_CLOSE, max_attempts=1),
+    guarantees=Guarantees(idempotent=True),
     undoes_by_key=True,
 )
 

@@ -12,7 +12,6 @@ import pytest
 
 from countermand.cache.connection import ConnectionOptions
 from countermand.runtime.embedded.programs import find_valkey
-from countermand.settings import Settings
 from countermand.testing.servers import servers_group
 from tests.support.programs import REDIS
 
@@ -25,7 +24,7 @@ READY = ("Ready to accept connections", "+monitor master")
 
 @cache
 def valkey_program() -> str:
-    return str(find_valkey(Settings().redis_program).path)
+    return str(find_valkey().path)
 
 
 def redis_program() -> str:

@@ -24,9 +24,9 @@ from sqlalchemy import (
 )
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
-from countermand.tools.options import Execution
 from countermand.tools.sql import Database, Rows, sql_tool
 
 DATABASE = Database("SQL_SHOP_DATABASE")

@@ -44,7 +44,7 @@ async def test_revoke_and_reconcile_use_the_tools_of_the_project(tmp_path: Path)
         assert not (tmp_path / "flight").exists()
 
         (tmp_path / ".env").write_text("COUNTERMAND_GRAPH=travel")
-        compared = json.loads((await commands.run("reconcile", "--json")).out)
+        compared = json.loads((await commands.run("saga", "reconcile", "--json")).out)
     finally:
         await commands.run("down")
 

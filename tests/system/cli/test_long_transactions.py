@@ -71,7 +71,7 @@ async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp
             assert json.loads((await commands.run("saga", "show", f"{answer}/t1", "--json")).out)["state"] == state
         # Too late: it must not place a hold.
         await browser.post(httpx2.URL(abandoned.url or "").copy_with(port=port), data={"answer": "approve"})
-        for check in (("audit", "verify"), ("reconcile",)):
+        for check in (("audit", "verify"), ("saga", "reconcile")):
             assert (checked := await commands.run(*check)).code == 0, checked
         effects = await WorldUnderTest(running.endpoints.world_url).active_effects()
     assert sorted(effect.kind for effect in effects if effect.provider in {"stripe", "ec2", "smtp"}) == [

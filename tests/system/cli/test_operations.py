@@ -35,11 +35,11 @@ def parsed(output: str) -> dict[str, JsonValue]:
 
 async def test_setup_prepares_a_namespace_and_the_janitor_runs(temporal_local: Client, world: WorldUnderTest) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
-    code, _, error = await countermand(client, world.url, "recover", "--status")
-    assert (code, error) == (1, "error: the janitor has no schedule: run 'countermand setup' to create it\n")
+    code, _, error = await countermand(client, world.url, "saga", "recover", "--status")
+    assert (code, error) == (1, "error: the janitor has no schedule: run 'countermand admin setup' to create it\n")
 
-    code, out, _ = await countermand(client, world.url, "setup", "--json")
-    again, out_again, warning = await countermand(client, world.url, "setup")
+    code, out, _ = await countermand(client, world.url, "admin", "setup", "--json")
+    again, out_again, warning = await countermand(client, world.url, "admin", "setup")
 
     assert (code, again) == (0, 0)
     first = parsed(out)
@@ -55,11 +55,11 @@ async def test_setup_prepares_a_namespace_and_the_janitor_runs(temporal_local: C
 
         await client.get_schedule_handle("janitor").trigger()
         await until(swept)
-        code, out, _ = await countermand(client, world.url, "recover", "--status", "--json")
+        code, out, _ = await countermand(client, world.url, "saga", "recover", "--status", "--json")
     assert (code, parsed(out)["problem"]) == (0, "")
 
     await client.get_schedule_handle("janitor").pause()
-    code, _, error = await countermand(client, world.url, "recover", "--status")
+    code, _, error = await countermand(client, world.url, "saga", "recover", "--status")
     assert code == 1
     assert "paused" in error
 
@@ -70,7 +70,7 @@ async def test_setup_of_a_missing_namespace_says_how_to_create_it(
     host = temporal_local.service_client.config.target_host
     absent = await Client.connect(host, namespace="absent")
 
-    code, _, error = await countermand(absent, world.url, "setup")
+    code, _, error = await countermand(absent, world.url, "admin", "setup")
 
     assert code == 1
     assert "has no namespace 'absent': create it" in error
@@ -81,11 +81,11 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
-    await countermand(client, world.url, "setup")
+    await countermand(client, world.url, "admin", "setup")
     await world.call("inventory.reserve", "nobody:2", plan="small")
 
-    code, out, _ = await countermand(client, world.url, "reconcile", "--json")
-    repaired, report, _ = await countermand(client, world.url, "reconcile", "--repair")
+    code, out, _ = await countermand(client, world.url, "saga", "reconcile", "--json")
+    repaired, report, _ = await countermand(client, world.url, "saga", "reconcile", "--repair")
 
     assert (code, repaired) == (4, 4)
     found = parsed(out)

@@ -96,16 +96,16 @@ async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_
         ("saga", "revoke", sagas.committed),
         ("saga", "revoke", sagas.committed, "--json"),
         ("saga", "resolve", sagas.with_residual, "1", "--retry"),
-        ("reconcile",),
+        ("saga", "reconcile"),
         ("replay", "check", str(bundle)),
         ("replay", "run", str(bundle), "--json"),
     ):
         ran = await sagas.run(*command)
         assert (command, ran.code, ran.err) == (command, 1, f"error: {MISSING}\n")
         assert ran.out == ""
-    elsewhere = await sagas.run("reconcile", COUNTERMAND_TASK_QUEUE="another-application")
+    elsewhere = await sagas.run("saga", "reconcile", COUNTERMAND_TASK_QUEUE="another-application")
     assert (elsewhere.code, sagas.env.task_queue in elsewhere.out) == (0, True)
-    recovered = await sagas.run("recover", "--saga", sagas.terminated, "--json")
+    recovered = await sagas.run("saga", "recover", "--saga", sagas.terminated, "--json")
     assert (recovered.code, "unknown tool 'spend'" in recovered.out) == (1, True)
     assert custom_pack.paid_keys == before
 
@@ -118,9 +118,9 @@ async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Saga
 
     recorded = await run("replay", "record", sagas.committed, "-o", bundle)
     checked = await run("replay", "check", bundle)
-    compared = await run("reconcile")
+    compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")
-    recovered = await run("recover", "--saga", sagas.terminated)
+    recovered = await run("saga", "recover", "--saga", sagas.terminated)
     revoked = await run("saga", "revoke", sagas.committed)
 
     assert [ran.err for ran in (recorded, checked, resolved, recovered, revoked)] == [""] * 5

@@ -79,7 +79,7 @@ async def restored(folder: Path, *databases: str) -> Commands:
                 live.backup(to)
         _, errors = await trip.communicate(b"\n")
         assert trip.returncode == 0, errors
-        assert "stop them first" in (await commands.run("restore")).err
+        assert "stop them first" in (await commands.run("admin", "restore")).err
     for name in databases:
         for file in commands.folder.glob(f"{name}*"):
             file.unlink()
@@ -109,7 +109,7 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(t
     commands = await restored(tmp_path, "temporal.db", "audit.db")
     assert "rolled_back" in (await commands.run("audit", "verify")).out
 
-    declared = await commands.run("restore", "--by", "grace", "--json")
+    declared = await commands.run("admin", "restore", "--by", "grace", "--json")
 
     (saga_id,) = json.loads(declared.out)["sagas"]
     async with commands.up(), serving(commands):
@@ -117,14 +117,14 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(t
         _, refusal = await (await start_trip(commands)).communicate(b"\n")
         assert b"SagaRolledBack" in refusal
         flight = (tmp_path / "booked" / "flight").rename(tmp_path / "undone")
-        found = json.loads((await commands.run("reconcile", "--json")).out)["findings"]
+        found = json.loads((await commands.run("saga", "reconcile", "--json")).out)["findings"]
         flight.rename(tmp_path / "booked" / "flight")
         differences = {(one["kind"], one["id"], one["saga_id"] == saga_id) for one in found}
         assert differences == {("orphan", "car", False), ("orphan", "hotel", True), ("missing", None, True)}
         accepted = await commands.run("saga", "resolve", saga_id, "999", "--accept", "--reason", "it is whole")
         assert accepted.code == 0, accepted
         assert (await commands.run("saga", "show", saga_id)).out.startswith(f"{saga_id}: committed")
-        found = json.loads((await commands.run("reconcile", "--json")).out)["findings"]
+        found = json.loads((await commands.run("saga", "reconcile", "--json")).out)["findings"]
         assert [one["id"] for one in found] == ["car"]
         assert "restore" not in {one["check"] for one in json.loads((await commands.run("doctor", "--json")).out)}
     verified = await commands.run("audit", "verify")

@@ -94,7 +94,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     ports = servers.Ports().with_free_ports()
     direct = servers.endpoints_of(settings, ports)
     temporal = servers.temporal(settings, ports, folder)
-    world, valkey = servers.world(ports, folder), servers.valkey(settings, ports, folder)
+    world, valkey = servers.world(ports, folder), servers.valkey(ports, folder)
     async with AsyncExitStack() as stack:
         group = await stack.enter_async_context(run_servers(temporal, world, valkey))
         await servers.prepare_namespace(direct)

@@ -2,10 +2,10 @@
 
 import os
 
+from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
-from countermand.tools.options import Execution
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"

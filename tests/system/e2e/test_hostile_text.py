@@ -20,8 +20,8 @@ HOSTILE = "\x1b]0;owned\x07 \x9b31m \u202eevil\u2066 [red]x[/red] :smile:\r\nsec
 RAW = ("\x1b]0", "\x07", "\x9b", "\u202e", "\u2066")
 
 WITHOUT_FOREIGN_TEXT = {
-    ("up",), ("down",), ("worker",), ("setup",), ("doctor",), ("codec",), ("world", "serve"), ("cache", "serve"),
-    ("web",),
+    ("up",), ("down",), ("worker",), ("admin", "setup"), ("doctor",), ("admin", "codec"),
+    ("world", "serve"), ("cache", "serve"), ("web",),
     ("world", "operations"), ("world", "reset"), ("world", "fault", "clear"), ("audit", "trust"), ("audit", "forget"),
 }  # fmt: skip
 """These print only addresses and our own names."""
@@ -65,12 +65,12 @@ def may_show_it(name: str) -> Iterator[Words]:
         yield "approvals", "list", *more
         yield "audit", "show", f"{name}/t1", *more
         yield "audit", "verify", *more
-        yield "recover", "--saga", HOSTILE, *more
-        yield "reconcile", *more
+        yield "saga", "recover", "--saga", HOSTILE, *more
+        yield "saga", "reconcile", *more
         yield "saga", "complete", HOSTILE, "failed", "--reason", HOSTILE, *more
-        yield "token", HOSTILE, *more
-        yield "forget", HOSTILE, *more
-        yield "restore", "--by", HOSTILE, *more
+        yield "admin", "token", HOSTILE, *more
+        yield "admin", "forget", HOSTILE, *more
+        yield "admin", "restore", "--by", HOSTILE, *more
         yield "world", "state", *more
         yield "world", "fault", "list", *more
         yield "upgrade", "check", *more

@@ -317,7 +317,7 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
         listed = (await show.communicate())[0].decode()
         return b" ".join(map(base64.b64decode, re.findall('"data": "(.+)"', listed))).decode(errors="replace")
 
-    server = await seeded.start("codec", "--port", "0", "--json")
+    server = await seeded.start("admin", "codec", "--port", "0", "--json")
     assert server.stdout is not None
     try:
         endpoint = json.loads(await server.stdout.readline())["endpoint"]

@@ -187,7 +187,7 @@ async def test_a_server_that_is_stopped_by_a_signal_exits_with_0(
 
 async def test_sigterm_stops_a_command_that_runs_forever(commands: Commands, running: Running) -> None:
     assert running.endpoints
-    process = await commands.start("recover", "--watch", "--json")
+    process = await commands.start("saga", "recover", "--watch", "--json")
     await wait_for_line(process, b'"examined"')
 
     process.send_signal(signal.SIGTERM)

@@ -58,7 +58,7 @@ def test_the_manifests_follow_the_schemas(version: str) -> None:
 def test_the_containers_run_commands_that_exist() -> None:
     found = list(commands(list(resources())))
 
-    assert sorted(arguments[0] for arguments in found) == ["cache", "setup", "web", "worker"]
+    assert sorted(arguments[0] for arguments in found) == ["admin", "cache", "web", "worker"]
     for arguments in found:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
 

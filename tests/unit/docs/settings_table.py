@@ -1,19 +1,37 @@
-"""The table of docs/reference/settings.md. To update it: ``python -m tests.unit.docs.settings_table``."""
+"""The tables of docs/reference/settings.md. To rewrite them: ``python -m tests.unit.docs.settings_table``."""
 
 from pathlib import Path
 
 from countermand.runtime.doctor.facts import VARIABLES
+from countermand.settings import PREFIX
 
 PAGE = Path(__file__).parents[3] / "docs/reference/settings.md"
-HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"
+_HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"
+_SUBJECTS = {
+    "Your application": "GRAPH TOOLS STATE_FOLDER RECORD_RUNS DEBUG",
+    "Servers": """TEMPORAL_HOST TEMPORAL_PROFILE NAMESPACE TASK_QUEUE REDIS_URL AUDIT_DATABASE AUDIT_SALTS
+        PAYLOAD_FOLDER""",
+    "Keys": "PAYLOAD_KEY AUDIT_KEY SECRETS_FOLDER ACCEPT_PLAIN_PAYLOADS AUDIT_WITNESS",
+    "Workers": """MAX_ACTIVITY_RETRIES HEAL_HOURS RECORD_DAYS DRAIN_SECONDS PROVIDER_RATES NOTIFY_URLS CALLBACK_BASE_URL
+        CALLBACK_SECRET SANDBOX SANDBOX_KERNEL""",
+    "Models": "MODEL MODEL_RATE MODEL_PRICES MODEL_TIMEOUT MODEL_WINDOW",
+    "Sign-in": """OIDC_ISSUER OIDC_CLIENT_ID OIDC_CLIENT_SECRET OIDC_AUDIENCE OIDC_SCOPE OIDC_USER_CLAIM OIDC_ROLE_CLAIM
+        OIDC_TENANT_CLAIM OIDC_ADMIT_CUSTOMERS SESSION_KEY REQUESTS_PER_MINUTE TOKEN CODEC_TOKEN""",
+    "Tests and the demo": "TEST_SERVER MODEL_FOLDER ALLOW_MODEL_REQUESTS WORLD_URL WORLD_TOKEN",
+}
 
 
 def settings_table() -> str:
-    rows = [f"| `{name}` | {variable.default} | {variable.purpose} |\n" for name, variable in VARIABLES.items()]
-    return HEADING + "".join(rows)
+    subjects = {subject: [PREFIX + name for name in names.split()] for subject, names in _SUBJECTS.items()}
+    assert sorted(name for names in subjects.values() for name in names) == sorted(VARIABLES), "give each one a subject"
+    rows = {name: f"| `{name}` | {variable.default} | {variable.purpose} |\n" for name, variable in VARIABLES.items()}
+    tables = (
+        f"### {subject}\n\n{_HEADING}{''.join(rows[name] for name in names)}" for subject, names in subjects.items()
+    )
+    return "\n".join(tables)
 
 
 if __name__ == "__main__":
-    before, _, after = PAGE.read_text("utf-8").partition(HEADING)
-    _, _, rest = after.partition("\n\n")
-    PAGE.write_text(f"{before}{settings_table()}\n{rest}", "utf-8")
+    before, _, after = PAGE.read_text("utf-8").partition("### ")
+    _, _, rest = after.partition("\n## ")
+    PAGE.write_text(f"{before}{settings_table()}\n## {rest}", "utf-8")

@@ -8,6 +8,7 @@ import pytest
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.options import Guarantees
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from tests.support.contract import Finding, Happened, Rule, check_tool
@@ -103,8 +104,7 @@ class Shelves:
             undo=self.undo if effect is Effect.COMPENSABLE else None,
             undo_name="take_label",
             probe=self.probe,
-            rejects_late_calls=rejects_late_calls,
-            idempotent=True,
+            guarantees=Guarantees(idempotent=True, rejects_late_calls=rejects_late_calls),
             undoes_by_key=True,
         )
 

@@ -51,9 +51,9 @@ class Hotel:
     "execution", [Execution(timeout=MINUTES, max_attempts=8), Execution(undo_timeout=MINUTES, undo_attempts=8)]
 )
 def test_an_undo_has_its_own_limits_or_those_of_its_call(execution: Execution) -> None:
-    policy = Hotel().tool(execution).undo_policy
+    tool = Hotel().tool(execution)
 
-    assert (policy.start_to_close, policy.max_attempts) == (MINUTES, 8)
+    assert (tool.undo_timeout, tool.undo_attempts) == (MINUTES, 8)
 
 
 def test_each_declaration_raises_the_guarantee() -> None:

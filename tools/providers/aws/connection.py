@@ -62,10 +62,6 @@ class AwsAccount:
         access_key_id: The id of the access key.
         secret_access_key: Its secret.
         visible_within: How long a new resource may be missing from lists.
-
-    Example::
-
-        AwsAccount(region="eu-west-1")
     """
 
     endpoint_url: str | None = None
@@ -93,13 +89,7 @@ _account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=A
 
 
 def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function; it is called for each request.
-
-    Example::
-
-        with use_account(lambda: AwsAccount(region="eu-west-1")):
-            ...
-    """
+    """Inside, take the account from a function; it is called for each request."""
     return bound(_account, account)
 
 

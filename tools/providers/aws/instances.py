@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
@@ -42,10 +42,6 @@ class Launch:
         instance_type: The instance type.
         count: The number of instances.
         subnet_id: The subnet; by default one of the account's default network.
-
-    Example::
-
-        Launch(tool="launch_shop", image_id="ami-0c0ffee0c0ffee000", instance_type="t3.small")
     """
 
     tool: str
@@ -60,10 +56,6 @@ class Instances(Frozen):
 
     Attributes:
         instance_ids: Their ids at EC2.
-
-    Example::
-
-        print(*launched.instance_ids)
     """
 
     instance_ids: tuple[str, ...]
@@ -106,12 +98,7 @@ class Reservations(Response):
 
 
 async def launch(step: StepContext, wanted: Launch) -> Instances:
-    """Launch instances.
-
-    Example::
-
-        launched = await launch(call, wanted)
-    """
+    """Launch instances."""
     tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
     subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
     made = await call(
@@ -132,23 +119,13 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
 
 
 async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
-    """Whether a step's instances were launched, and are not terminated.
-
-    Example::
-
-        compensable(undo=terminate_shop, probe=find_launch)
-    """
+    """Whether a step's instances were launched, and are not terminated."""
     alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
     return Probed(ProbeAnswer.LANDED, _result(alive)) if alive else Probed(ProbeAnswer.NOT_LANDED)
 
 
 async def terminate(step: StepContext, result: Instances | None) -> Undone | Pending:
-    """Terminate a step's instances; pending while they shut down.
-
-    Example::
-
-        undone = await terminate(call, result)
-    """
+    """Terminate a step's instances; pending while they shut down."""
     ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
     if not ids:
         return Undone(effective=False)
@@ -169,12 +146,7 @@ async def describe(*instance_ids: str) -> list[Instance]:
 
 
 async def list_instances(tool: str) -> list[ListedEffect]:
-    """The instances that a tool launched and that are not terminated, as one effect for each step.
-
-    Example::
-
-        Monitoring(list_effects=partial(list_instances, "launch_shop"))
-    """
+    """The instances that a tool launched and that are not terminated, as one effect for each step."""
     filters = [
         {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
         {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},

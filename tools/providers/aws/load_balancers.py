@@ -10,8 +10,8 @@ import hashlib
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import KEY_TAG, SETTLES_WITHIN, Refused, Response, call, call_all
 from countermand.tools.providers.aws.instances import Tag, describe

@@ -12,8 +12,8 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import ListedEffect
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.providers.aws.connection import SETTLES_WITHIN, Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target

@@ -6,11 +6,11 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from countermand.saga.model.options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import compensable, read_only
-from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 from countermand.tools.providers.aws import instances, load_balancers, routes
 from countermand.tools.providers.aws.connection import SETTLES_WITHIN
 from countermand.tools.providers.aws.instances import Instances, Launch

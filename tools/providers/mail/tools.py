@@ -14,10 +14,10 @@ from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import irreversible
-from countermand.tools.options import Execution
 
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
@@ -45,10 +45,6 @@ class MailAccount(BaseSettings):
         username: The user, if the server requires one.
         password: The user's password.
         sender: The address that messages are from.
-
-    Example::
-
-        MailAccount(host="smtp.example.com", sender="orders@example.com")
     """
 
     model_config = SettingsConfigDict(env_prefix="SMTP_", env_file=".env", extra="ignore", frozen=True)
@@ -67,10 +63,6 @@ class SentMail(Frozen):
     Attributes:
         message_id: Its ``Message-ID`` header.
         to: The recipient.
-
-    Example::
-
-        print(sent.message_id)
     """
 
     message_id: str
@@ -85,13 +77,7 @@ _account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account
 
 
 def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function instead of the environment; it is called for each message.
-
-    Example::
-
-        with use_account(read_account_from_vault):
-            ...
-    """
+    """Inside, take the account from a function instead of the environment; it is called for each message."""
     return bound(_account, account)
 
 
@@ -101,10 +87,6 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     Raises:
         ToolRefused: It was certainly not sent.
         ToolUnavailable: It may have been sent.
-
-    Example::
-
-        sent = await send(call, to="ada@example.com", subject="Your order", body="Thank you.")
     """
     if call.attempt > 1:
         raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")

@@ -69,10 +69,6 @@ class StripeAccount(BaseSettings):
         return_url: Where the customer lands after 3-D Secure. Without it, a card that requires this is declined.
         challenge_minutes: How long the customer has for it.
         webhook_secret: For ``countermand web``, which then needs a key that can read refunds.
-
-    Example::
-
-        StripeAccount(api_key=SecretStr(vault.read("stripe")))
     """
 
     # A key from a file may end with a line end: the HTTP client would reject it, and log it.
@@ -107,13 +103,7 @@ _account: ContextVar[Callable[[], StripeAccount]] = ContextVar("account", defaul
 
 
 def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function instead of the environment; it is called for each request.
-
-    Example::
-
-        with use_account(lambda: StripeAccount(api_key=current_key())):
-            ...
-    """
+    """Inside, take the account from a function instead of the environment; it is called for each request."""
     return bound(_account, account)
 
 

@@ -1,4 +1,4 @@
-"""The effects at Stripe, for ``countermand reconcile``."""
+"""The effects at Stripe, for ``countermand saga reconcile``."""
 
 import time
 from collections.abc import AsyncIterator
@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from stripe import Charge, PaymentIntent
 
-from countermand.saga.model.tool import EffectStatus, ListedEffect
+from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.tools.providers.stripe.connection import (
     CAPTURE_KEY,
@@ -24,12 +24,7 @@ _REFUNDS_FAIL_WITHIN = timedelta(days=67)
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:
-    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded.
-
-    Example::
-
-        Monitoring(list_effects=partial(list_holds, "pay_invoice"), money="hold")
-    """
+    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded."""
     return [
         _effect(intent, KEY, intent.amount, captured=intent.status == "succeeded")
         async for intent, left in _payments(KEY)

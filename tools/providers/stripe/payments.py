@@ -50,10 +50,6 @@ class Charge:
         payment_method: Stripe's id of the payment method.
         customer: Stripe's id of the customer, for a saved method.
         description: What the customer pays for.
-
-    Example::
-
-        Charge(tool="pay_invoice", amount=invoice.total, payment_method="pm_card_visa")
     """
 
     tool: str
@@ -70,10 +66,6 @@ class CardPayment(Frozen):
         payment_id: The id of its payment intent.
         status: Its status at Stripe.
         total: The amount held or captured.
-
-    Example::
-
-        print(payment.payment_id, payment.total)
     """
 
     payment_id: str
@@ -82,23 +74,13 @@ class CardPayment(Frozen):
 
 
 async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
-    """Hold an amount on a card. It is pending while the customer answers the bank's challenge.
-
-    Example::
-
-        payment = await authorize(call, charge)
-    """
+    """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
     intent = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
     return _accepted(_outcome(await _still_in_effect(intent), *_HELD))
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
-    """A step's hold, unless it is released, refunded, or captured by a step of the same saga, which answers for it.
-
-    Example::
-
-        compensable(undo=release_invoice, probe=find_authorization)
-    """
+    """A step's hold, unless it is released, refunded, or captured by a step of the same saga, which answers for it."""
     intent = await _find(call)
     if intent is None or (metadata_of(intent, CAPTURE_KEY) or "").startswith(f"{call.saga_id}:{call.execution}:"):
         return None
@@ -106,12 +88,7 @@ async def find_authorization(call: StepContext) -> CardPayment | Pending | Faile
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
-    """Release a hold, or refund it if it was captured since. The charge is only needed without a result.
-
-    Example::
-
-        undone = await release(call, charge, result)
-    """
+    """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
     if charge is not None and not (call.reference or call.undo_reference):
         amount = to_stripe(charge.amount)
         await close(call.step_key, amount, charge.amount.currency, lambda key: _authorize(call, charge, key))

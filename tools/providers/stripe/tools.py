@@ -6,12 +6,12 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_captures, list_holds
 from countermand.tools.providers.stripe.payments import CardPayment, Charge

@@ -1,4 +1,4 @@
-"""The facts of real servers: a new namespace, the same one after ``countermand setup``, and servers that are away."""
+"""The facts of real servers: a new namespace, the same one after ``admin setup``, and servers that are away."""
 
 from datetime import timedelta
 from pathlib import Path

@@ -17,10 +17,10 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import CauseKind
+from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.decorator import read_only
-from countermand.tools.options import Execution
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import BYE, COMMIT, calls

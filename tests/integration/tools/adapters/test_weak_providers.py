@@ -11,12 +11,12 @@ from temporalio.client import Client
 
 from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.operations import settled
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
 from countermand.saga.recovery.residuals import latest_report
 from countermand.testing.waiting import until
 from countermand.tools.langchain.results import ExternalResult
-from countermand.tools.options import Execution, Guarantees
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 

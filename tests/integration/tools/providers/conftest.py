@@ -15,14 +15,19 @@ from order_desk.simulated_accounts import ACCOUNTS
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.served_tools import served
 
-SHORT = {"start_to_close": timedelta(seconds=4)}
+SHORT = timedelta(seconds=4)
 """For a call of unknown outcome, an undo waits until this time is over."""
 
 
 @pytest.fixture(scope="session")
 def real_tools() -> Toolset:
     real = [tool for tool in PACK.values() if tool.name not in DEMO]
-    return Toolset(*(replace(tool, policy=tool.policy.model_copy(update=SHORT)) for tool in real))
+    return Toolset(
+        *(
+            replace(tool, execution=replace(tool.execution, timeout=SHORT, undo_timeout=tool.undo_timeout))
+            for tool in real
+        )
+    )
 
 
 @pytest.fixture(autouse=True)

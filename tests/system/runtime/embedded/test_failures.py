@@ -44,7 +44,7 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
     assert ran.code == 1
     assert ran.err.splitlines()[-1] == (
         "error: temporal with server version 1.28 or newer is required (none is installed): "
-        f"set COUNTERMAND_TEMPORAL_PROGRAM to such a program, put one on PATH, or run: {install}"
+        f"put one on PATH, or run: {install}"
     )
     await wait_until_stopped(commands.folder)
 

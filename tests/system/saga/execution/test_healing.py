@@ -130,7 +130,8 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
         """Send a statement."""
         raise ToolUnavailable("down")
 
-    bank.tools = Toolset(replace(bank.tools["post"], independent_undo=True), send_statement)
+    post = bank.tools["post"]
+    bank.tools = Toolset(replace(post, execution=replace(post.execution, independent_undo=True)), send_statement)
     options = SagaOptions(visibility=False, heal_for=timedelta(minutes=20))
     plan = Plan(steps=(TRANSFER[0], PlannedStep(tool="send_statement")), options=options)
     async with skipping(bank) as (env, server):

@@ -62,13 +62,14 @@ async def append_text(_call: StepContext, args: Text) -> Text:
     return before
 
 
+_IMPATIENT = replace(append_text.declaration.execution, lock_timeout=timedelta())
 SERVED = Toolset(
     append_text,
-    replace(append_text.declaration, name="append_now", lock_timeout=timedelta()),
+    replace(append_text.declaration, name="append_now", execution=_IMPATIENT),
     replace(
         append_text.declaration, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"
     ),
-    replace(append_text.declaration, name="append_with_a", locks=("page:{page}", "page:a"), lock_timeout=timedelta()),
+    replace(append_text.declaration, name="append_with_a", locks=("page:{page}", "page:a"), execution=_IMPATIENT),
     pauses.pause_saga,
 )
 

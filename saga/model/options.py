@@ -1,15 +1,22 @@
-"""The options that all declarations of tools share."""
+"""The options of a tool's declaration. A ``Tool`` keeps them as they were declared."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
-from typing import TypedDict
+from enum import StrEnum
+from typing import Literal, TypedDict
+
+from pydantic import Field
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
-from countermand.saga.model.sizes import MAX_BYTES
-from countermand.saga.model.tool import Approval, ListedEffect, MoneyMove, OnFailure
+from countermand.saga.model.retries import CALL_TIMEOUT, LOCK_TIMEOUT
+from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
+from countermand.saga.model.types import Frozen, JsonObject
+
+Approval = Literal["never", "always", "irreversible"]
+OnFailure = Literal["rollback", "continue"]
+MoneyMove = Literal["hold", "capture", "refund"]
 
 
 @dataclass(frozen=True)
@@ -24,7 +31,7 @@ class Cost:
 
     Example::
 
-        Cost(quote_total, purchase="quote_id", paid_by="authorize_payment")
+        Cost(lambda nights: Money(amount=120_00 * nights, currency="eur"))
     """
 
     price: Callable[..., Awaitable[Money] | Money]
@@ -92,7 +99,7 @@ class Execution:
         Execution(timeout=timedelta(seconds=30), provider="stripe")
     """
 
-    timeout: timedelta = FORWARD_POLICY.start_to_close
+    timeout: timedelta = CALL_TIMEOUT
     lock_timeout: timedelta = LOCK_TIMEOUT
     max_attempts: int | None = None
     undo_timeout: timedelta | None = None
@@ -112,6 +119,11 @@ class Execution:
         for name, attempts in (("max_attempts", self.max_attempts), ("undo_attempts", self.undo_attempts)):
             if attempts is not None and attempts < 1:
                 raise ToolDeclarationError(f"{name} is {attempts}: pass 1 or more")
+        if not 0 < self.max_bytes <= STORED_MAX_BYTES:
+            raise ToolDeclarationError(
+                f"max_bytes is {self.max_bytes:,}, and can be 1 to {STORED_MAX_BYTES:,}: "
+                "keep larger values in your own store, and pass a reference"
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,19 +159,49 @@ class Trust:
     owns: Mapping[str, Callable[..., Awaitable[bool] | bool]] | None = None
 
 
+class EffectStatus(StrEnum):
+    """The status of an effect that a provider lists.
+
+    Attributes:
+        IN_EFFECT: The effect exists.
+        PASSED_ON: A later call took it over, as a capture does with a hold.
+    """
+
+    IN_EFFECT = "stands"
+    PASSED_ON = "passed_on"
+
+
+class ListedEffect(Frozen):
+    """An effect of a tool as its provider lists it now; undone effects are not listed.
+
+    Attributes:
+        key: The forward call's idempotency key.
+        kind: The type of the provider's object, such as ``payment``.
+        id: The provider's id for it.
+        amount: The money that it holds or has captured, in minor units.
+        currency: The amount's ISO 4217 code, in lower case.
+        status: Whether a later call has taken it over.
+        args: The forward call's arguments, as far as the provider returns them.
+    """
+
+    key: str
+    kind: str
+    id: str
+    amount: int | None = None
+    currency: str | None = None
+    status: EffectStatus = EffectStatus.IN_EFFECT
+    args: JsonObject = Field(default={})
+
+
 @dataclass(frozen=True, kw_only=True)
 class Monitoring:
     """What operators' checks and reports need to know about a tool.
 
     Args:
-        list_effects: Lists this tool's effects that are still in effect, for ``countermand reconcile``.
+        list_effects: Lists this tool's effects that are still in effect, for ``countermand saga reconcile``.
         money: What a call does with the ``Money`` in its result, for swarm reports and the list of orders.
         summary: What a call adds to its order's line in that list, as a template over the fields of its arguments and
             its result: ``"{nights} nights in {city}"``. By default its name and its first arguments.
-
-    Example::
-
-        Monitoring(list_effects=list_holds, money="hold")
     """
 
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = None
@@ -183,8 +225,9 @@ class ToolOptions(TypedDict, total=False):
 
     Example::
 
-        @compensable(undo=restore_plan, approval="always", locks="subscription:{customer}")
-        def change_plan(customer: str, plan: str) -> dict: ...
+        @compensable(undo=lambda result: airline.cancel(result), approval="always", locks="seat:{seat}")
+        def book_seat(seat: str) -> str:
+            return airline.book(seat)
     """
 
     approval: Approval
