@@ -25,7 +25,7 @@ from temporalio.service import RPCError
 from countermand import Limit, Money, compensable
 from countermand.saga.audit.entries import SagaEntries
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.locks.service import LocksWorkflow, Release, Request, shard_of
 from countermand.saga.model.retries import APPEND
 from countermand.saga.policy.daily_limits import LimitsInput, Reservation, reserve

@@ -37,8 +37,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Permission, Quotas, Role, User
+from countermand.servers.access.users import Permission, Quotas, Role, User, token_hash
 from countermand.servers.sessions import TOOL_RULES
 from countermand.testing.servers import temporal_local
 from order_desk.teams import ORDER_TEAM

@@ -20,7 +20,7 @@ from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
 from countermand.saga.audit.database import LogTables, open_database, writing
 from countermand.saga.audit.keys import Keyring
-from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext

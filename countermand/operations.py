@@ -5,7 +5,7 @@ from countermand.saga.execution.residuals import Choice, Decided, Decision
 from countermand.saga.model.pending import Completion
 from countermand.saga.recovery.completions import InvalidCompletion, complete
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide, settled
-from countermand.saga.recovery.revoke import NotRevocable, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revoke
 
 __all__ = [
     "Choice",

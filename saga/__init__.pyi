@@ -22,5 +22,5 @@ from countermand.saga.model.usage import Usage as Usage
 from countermand.saga.model.usage import Used as Used
 from countermand.saga.planned import PlannedSaga as PlannedSaga
 from countermand.saga.policy.calls import Verdict as Verdict
-from countermand.saga.policy.session import SessionState as SessionState
+from countermand.saga.policy.limits import SessionState as SessionState
 from countermand.saga.transaction import Saga as Saga

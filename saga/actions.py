@@ -13,9 +13,8 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.history.closed import ClosedSaga, closed_sagas_of
 from countermand.saga.history.requests import SAGA_STATE
-from countermand.saga.history.runs import all_steps, read_execution
+from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepKey
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier

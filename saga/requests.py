@@ -15,14 +15,13 @@ from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.closed import read_closed, why_gone
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
 from countermand.saga.model.errors import IdempotencyError
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.types import Principal
-from countermand.saga.recovery.revoke import revocation
 from countermand.saga.recovery.sagas import read_state
+from countermand.saga.recovery.undo_saga import revocation
 
 _LONGEST_KEY = 255
 

@@ -19,7 +19,7 @@ from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaO
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 
 STATUS = "countermand.status"
 """The query that returns a saga's report."""

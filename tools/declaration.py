@@ -1,19 +1,61 @@
-"""Applies the options of a declaration to a tool, with the checks that hold for every kind of tool."""
+"""Applies a declaration to a tool: its options, and its undo, probe and price, with the checks that they need."""
 
 import inspect
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import Literal
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Sized
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from types import NoneType
+from typing import Any, Literal, cast, get_args
 
-from countermand.saga.model.errors import ToolDeclarationError
+from pydantic import BaseModel, RootModel
+
+from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
+    PartlyDone,
+    PresumedRefusal,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
+from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.locks import FIELD
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+from countermand.saga.model.pending import Failed, Pending, StillPending
+from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import Effect, JsonObject, Principal
+from countermand.saga.model.types import (
+    HEAL_FOR,
+    Effect,
+    JsonObject,
+    Principal,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+    Undone,
+)
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
 from countermand.tools.functions import Callback, Function
+from countermand.tools.results import (
+    Refusals,
+    Results,
+    failure_in,
+    finished,
+    held_result,
+    is_busy,
+    is_from_mcp,
+    is_refusal,
+    is_settled,
+    retry_after,
+)
 
 _LINKS = frozenset({"url", "urls", "uri"})
+
+_STEP_KEYS = {"call", "key", ORIGINAL_KEY}
+_CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
+
+
+# Applies the options of a declaration to a tool, with the checks that hold for every kind of tool.
 
 
 def with_options(
@@ -152,3 +194,203 @@ def _with_owns(tool: Tool[ArgsT, ResultT], callbacks: dict[str, Callback]) -> To
         return await callbacks[kind]({**known, f"{kind}_id": id_, "principal": principal}) is True
 
     return replace(tool, owns=owns, owner_kinds=needs)
+
+
+# Attaches undo, probe and price to a tool. Each asks for what it needs by the names of its parameters.
+
+
+@dataclass(frozen=True)
+class Declaration:
+    """The arguments of a decorator; see ``compensable``.
+
+    ``presumed``: its ``refusals`` are only the default. ``module``: where the tool's code is defined.
+    """
+
+    effect: Effect
+    options: ToolOptions
+    undo: Function | None = None
+    probe: Function | None = None
+    guarantees: Guarantees | None = None
+    cost: Cost | Literal["free"] | None = None
+    refusals: Refusals | None = None
+    interrupts_first: bool = False
+    alternatives: Collection[str] | None = None
+    refused_if: Callable[[Any], object] | None = None
+    record: Callable[[Any], object] | None = None
+    presumed: bool = False
+    module: str = ""
+
+    def tool_error(self, error: BaseException, results: Results, content: object = None) -> ToolError:
+        """What an error of the tool's code means for its step; ``content`` is that of an error message."""
+        if isinstance(error, PartlyDone):
+            kind = PartlyDone if is_settled(error) else AtLeastPartlyDone
+            return kind(str(error), result=None if error.result is None else results.record(error.result))
+        if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error, self.refusals):
+            return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
+        if is_refusal(error, self.refusals or ()):
+            if isinstance(error, ToolRefused) or not self.presumed or self.effect is Effect.READ:
+                return ToolRefused(str(error))
+            if not is_from_mcp(error, self.module, content):
+                return PresumedRefusal(str(error))
+        return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after(error))
+
+
+def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
+    """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
+    tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
+    arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
+    offered = {"args", *arguments, *_CONTEXT}
+    if declared.alternatives and not set(declared.alternatives) <= arguments:
+        names = ", ".join(sorted(arguments))
+        raise ToolDeclarationError(
+            f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"
+        )
+    for option, function in (("refused_if", declared.refused_if), ("record", declared.record)):
+        if inspect.iscoroutinefunction(function):
+            raise ToolDeclarationError(f"tool {bare.name!r}: {option} is async: pass a plain function of the result")
+    if declared.undo is not None:
+        undo = Callback.of(
+            declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"
+        )
+        # A field of the result that is named ``reference`` hides the step's, as an argument does.
+        from_result = undo.needs - (offered - ({"reference"} & results.fields - arguments))
+        by_reference = "reference" in undo.needs - from_result - arguments
+        names_step = bool(undo.needs & _STEP_KEYS - arguments)
+        _check_undo(bare, undo, identifies_effect=names_step or by_reference or bool(from_result))
+        needs_result = bool(from_result - {"result"} if _takes_none(undo) else from_result)
+        by_key = names_step and not needs_result
+        keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (names_step or KEY in undo.needs)
+        name = getattr(declared.undo, "__name__", "")
+        # Without another way to find the effect, an undo could only take None to mean that there is none.
+        needs_result |= bool(from_result) and not (keyed or by_reference or declared.probe)
+        tool = replace(
+            tool,
+            undo=_undo(
+                undo, results, from_result, needs_result=needs_result, polled=keyed or "undo_reference" in undo.needs
+            ),
+            undoes_by_reference=by_reference and not needs_result,
+            undo_name=name if name.isidentifier() else f"{bare.name}.undo",
+        )
+    if declared.probe is not None:
+        probe = Callback.of(declared.probe, offered, bare.args, role=f"tool {bare.name!r}: its probe")
+        tool = replace(tool, probe=_probe(probe, results))
+    if isinstance(cost, Cost):
+        price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
+        cost = replace(cost, price=_price(price))
+    tool = with_options(tool, cost, declared.guarantees or Guarantees(), declared.options)
+    if tool.guarantees.rejects_late_calls and not by_key:
+        raise ToolDeclarationError(
+            f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
+            "no result: let the undo take 'key' or 'call', and annotate its 'result' with '| None'"
+        )
+    return replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
+
+
+def arguments_of(args: BaseModel) -> dict[str, object]:
+    """A call's arguments by name."""
+    return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
+
+
+def _defaults(model: type[BaseModel]) -> Mapping[str, object]:
+    """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
+    if not issubclass(model, RootModel):
+        return dict.fromkeys(model.model_fields)
+    fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})
+    return {name: field.get("default") if isinstance(field, dict) else None for name, field in fields.items()}
+
+
+def _values(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
+    """What a function can ask for. An argument named ``key`` or ``principal`` hides the step's."""
+    values = {**_defaults(type(args)), **arguments_of(args), "args": args, "call": call}
+    if call is None:
+        return values
+    values = {"reference": call.reference, "undo_reference": call.undo_reference, **values}
+    return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
+
+
+def _takes_none(undo: Callback) -> bool:
+    return NoneType in get_args(undo.hint("result")) or undo.hint("result") is object
+
+
+def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> None:
+    name, expected = f"tool {tool.name!r}: its undo", undo.hint("args")
+    if isinstance(expected, type) and issubclass(expected, BaseModel) and not issubclass(tool.args, expected):
+        raise ToolDeclarationError(f"{name} takes args: {expected.__name__}, but they are {tool.args.__name__}")
+    for parameter in () if undo.needs else inspect.signature(undo.function).parameters.values():
+        if (parameter.default is None or parameter.kind is parameter.VAR_KEYWORD) and parameter.name[0] != "_":
+            raise ToolDeclarationError(
+                f"{name} would get nothing in {parameter.name!r}: take 'result', or an argument of the call by name"
+            )
+    if KEY in undo.needs and not identifies_effect:
+        raise ToolDeclarationError(f"{name} gets its own key as {KEY!r}: ask for 'key', the key of the call to undo")
+
+
+def _undo(
+    callback: Callback, results: Results, from_result: set[str], *, needs_result: bool, polled: bool
+) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]:
+    async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        if call.undo_reference is not None and not polled:
+            # Another call could be another refund, so only a completion ends this wait.
+            raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
+        result = None
+        if (held := held_result.get()) and (needs_result or (from_result and recorded is not None)):
+            (result,) = held
+        elif recorded is None and needs_result:
+            raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
+        elif recorded is not None and from_result:
+            # An undo that takes None as its result can do without it.
+            with suppress(*() if needs_result else (ToolError,)):
+                result = results.restore(recorded)
+        fields = {name: _field(result, name) for name in from_result - {"result"}}
+        returned = await callback({**_values(args, call), **fields, "result": result})
+        return _as_undone(finished(returned), args, effect_is_known=recorded is not None)
+
+    # Whoever approves a call reads what its undo does.
+    undo.__doc__ = inspect.getdoc(callback.function)
+    return undo
+
+
+def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> Undone:
+    """An undo is often a bare call of a client, and some clients return their failures."""
+    # It may return the record that it has removed. But a status that the call has set should be gone.
+    repeated = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
+    for answer in cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]:
+        if failure := failure_in(answer, repeated):
+            raise ToolUnavailable(f"the undo returned {failure}")
+    if returned is False and effect_is_known:
+        raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
+    return returned if isinstance(returned, Undone) else Undone(effective=returned is not False)
+
+
+def _field(result: object, name: str) -> object:
+    return cast("Mapping[str, object]", result)[name] if isinstance(result, Mapping) else getattr(result, name)
+
+
+def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseModel], Awaitable[Probed[BaseModel]]]:
+    async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+        values = _values(args, call)
+        if callback.needs == {"reference"} and values["reference"] is None:
+            # The answer with the reference was lost, and finding nothing under None proves nothing.
+            return Probed(ProbeAnswer.UNKNOWN)
+        answer = await callback(values)
+        if isinstance(answer, Failed):
+            return Probed(ProbeAnswer.NOT_LANDED, failure=answer.reason)
+        if isinstance(answer, Probed):
+            probed = cast("Probed[Any]", answer)
+            return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
+        if not isinstance(answer, results.model) and (failure := failure_in(answer, arguments_of(args))):
+            # An error is truthy, and would pass for the call's result.
+            raise ToolUnavailable(f"the probe returned {failure}")
+        # A table has no truth value.
+        if not (len(answer) if isinstance(answer, Sized) else finished(answer)):
+            return Probed(ProbeAnswer.NOT_LANDED)
+        return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))
+
+    return probe
+
+
+def _price(callback: Callback) -> Callable[[BaseModel], Awaitable[Money]]:
+    async def price(args: BaseModel) -> Money:
+        return Money.model_validate(await callback(_values(args)))
+
+    return price

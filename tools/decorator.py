@@ -12,7 +12,7 @@ from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
-from countermand.tools.callbacks import Declaration, complete
+from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.results import Refusals, Results, finished, result_type
 

@@ -22,7 +22,7 @@ from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.prebuilt import ToolRuntime
 from pydantic import AfterValidator, BaseModel, create_model
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.options import Guarantees
 from countermand.saga.model.types import Undone

@@ -16,6 +16,7 @@ from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import (
     Passage,
     id_fields,
@@ -26,7 +27,6 @@ from countermand.saga.policy.ownership import (
     sources_of,
     used_ids,
 )
-from countermand.saga.policy.session import SessionState
 from countermand.tools.langchain import catalog
 
 _UNDECLARED = DescribedTool(

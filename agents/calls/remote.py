@@ -36,7 +36,7 @@ from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
 

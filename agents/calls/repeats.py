@@ -10,7 +10,7 @@ from countermand.agents.calls.caller import Caller, CallerLeft
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.saga.driven.messages import OpenTransaction, Reply
-from countermand.saga.history.closed import read_closed
+from countermand.saga.history.runs import read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import IdempotencyError, SagaRolledBack
 from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, was_revoked

@@ -38,7 +38,7 @@ from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
 from countermand.tools.langchain import catalog

@@ -45,9 +45,8 @@ from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import Effect, Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.recovery.revoke import revocable, revoke
 from countermand.saga.recovery.sagas import read_report, read_saga
-from countermand.saga.recovery.undo_saga import tools_for
+from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
 from countermand.saga.requests import check_key
 
 POLL_INTERVAL = timedelta(milliseconds=100)

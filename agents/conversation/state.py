@@ -17,7 +17,7 @@ from countermand.cache.values import Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 
 MAX_TEXT = 16_000
 """Characters of one user message."""

@@ -34,10 +34,9 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
-from countermand.saga.policy.session import SessionState
-from countermand.saga.recovery.revoke import revocable, revoke
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import tools_for
+from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
 
 _LARGEST_PAGE = 128
 """Of checkpoints. Each is read with its whole state."""

@@ -28,7 +28,7 @@ from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import Effect
 from countermand.tools.builtin import plan_script
 from countermand.tools.builtin import run_script as sandboxed
-from countermand.tools.callbacks import Declaration
+from countermand.tools.declaration import Declaration
 from countermand.tools.langchain.declaring import declare_typed
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
 

@@ -51,7 +51,7 @@ from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.sagas import read_saga
 
 

@@ -39,11 +39,11 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.model.types import Frozen
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.residuals import awaits_decision
-from countermand.saga.recovery.revoke import revoked_among
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.tools.langchain.saga_tool import error_in
 
 STAMP = "countermand"

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from urllib.parse import parse_qsl
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.saga.model.toolset import bound
 

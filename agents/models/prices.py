@@ -11,8 +11,8 @@ import yaml
 from langchain_core.messages import AIMessage
 from pydantic import Field, TypeAdapter
 
+from countermand._files import reading_file
 from countermand._imports import ExtraMissing
-from countermand._input_files import reading_file
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.usage import MILLION, Currency, ModelCost, Usage

@@ -38,3 +38,19 @@ def _cassette_model(name: CassetteName, models: Models) -> CassetteModel:
     records = name.mode is Mode.ALL or (name.mode is Mode.ONCE and not name.path.is_file())
     live_model = resolve_model(name.model, models) if name.model and records else None
     return CassetteModel(cassette=cassette, live_model=live_model, volatile=name.volatile.pattern)
+
+
+# Scripts and cassettes as the model of your own graph.
+
+
+def load_model(name: str) -> BaseChatModel:
+    """Create the chat model with a name that ``--model`` takes, for ``create_agent`` or any node.
+
+    Args:
+        name: ``script:PATH``, ``cassette:PATH``, or to record one, ``cassette:PATH?mode=once&model=provider:name``.
+            A cassette ignores what matches a regular expression in ``?volatile=``, such as a date in the prompt.
+
+    Raises:
+        ModelUnavailable: The name or its file is invalid.
+    """
+    return resolve_model(name, {})

@@ -37,7 +37,7 @@ from pydantic import Field, JsonValue, TypeAdapter, model_validator
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
-from countermand._input_files import dotted, reading_file
+from countermand._files import dotted, reading_file
 from countermand.agents.context.messages import Notice, is_notice, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.saga.model.locks import ALREADY_DONE

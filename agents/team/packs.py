@@ -12,7 +12,7 @@ import yaml
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand._input_files import dotted, reading_file
+from countermand._files import dotted, reading_file
 from countermand.agents.team.definition import ChatModel, Team
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.policy import Policy

@@ -26,7 +26,7 @@ from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOpti
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 
 TOOL_MISSING = "ToolMissing"
 """The type of the error for a team that uses a tool which the worker does not serve."""

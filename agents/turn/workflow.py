@@ -10,6 +10,7 @@ from typing import Any
 from langchain_core.messages import AIMessage
 from pydantic import BaseModel, Field, JsonValue
 from temporalio import workflow
+from temporalio.client import Client
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
 from typing_extensions import override
@@ -17,22 +18,29 @@ from typing_extensions import override
 from countermand.agents.context.messages import Compacted, Compaction, Message
 from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult, describe_rollback, report_waits
 from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTurn
-from countermand.saga.driven.messages import RISK, DescribedTool, EndRequest, OpenTransaction, WithDecisions
+from countermand.saga.driven.messages import (
+    RISK,
+    DescribedTool,
+    EndRequest,
+    ModelDecision,
+    OpenTransaction,
+    WithDecisions,
+)
 from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals import SETTLED
-from countermand.saga.history.requests import initial_state
+from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import Call, Caller
-from countermand.saga.policy.limits import irreversible_steps_if_whole
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState, irreversible_steps_if_whole
 
 RUN_GRAPH = "run_graph"
 
@@ -52,6 +60,8 @@ NEXT_MESSAGE = "countermand.next_message"
 
 ANSWERED = "countermand.answered"
 """The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
+
+_WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end", RUN_CALLS}
 
 
 class Question(Frozen):
@@ -424,3 +434,33 @@ async def _signal(workflow_id: str | None, name: str, value: object) -> None:
         # It may have ended.
         with suppress(FailureError):
             await uninterrupted(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
+
+
+# The model usage of a saga, read from its history, which includes running and terminated sagas.
+
+
+class _Sent(BaseModel):
+    """The relevant part of a graph's request to its saga, or of a run's result."""
+
+    decisions: tuple[ModelDecision, ...] = ()
+
+
+async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
+    """The usage by model, in the newest run; empty if no model was called, or the workflow does not exist."""
+    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    runs: set[int] = set()
+    decisions: dict[str, ModelDecision] = {}
+    for event in history.events if history else ():
+        update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+        signal = event.workflow_execution_signaled_event_attributes
+        completed = event.activity_task_completed_event_attributes
+        if event.activity_task_scheduled_event_attributes.activity_type.name == RUN_GRAPH:
+            runs.add(event.event_id)
+        elif {update.name, signal.signal_name} & _WITH_DECISIONS or completed.scheduled_event_id in runs:
+            payloads = [*update.args.payloads, *signal.input.payloads, *completed.result.payloads]
+            (sent,) = await client.data_converter.decode(payloads, [_Sent])
+            decisions |= {decision.id: decision for decision in sent.decisions}
+    usage: dict[str, Usage] = {}
+    for decision in decisions.values():
+        usage[decision.model] = usage.get(decision.model, Usage()).plus(decision.usage)
+    return usage

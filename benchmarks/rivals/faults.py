@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import httpx2
 from processes import Desk
 
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 
 HELD_S = 3.0

@@ -50,8 +50,8 @@ from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
-from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
 
 if TYPE_CHECKING:

@@ -26,9 +26,8 @@ from countermand.agents.calls.engine import Engine, KeepEvidence, ToolActivities
 from countermand.runtime.deployment import deployment_of
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.execution.evidence import read_environment
-from countermand.saga.history.closed import closed_sagas_of
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
-from countermand.saga.history.runs import quoted
+from countermand.saga.history.runs import closed_sagas_of, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor

@@ -28,7 +28,7 @@ from temporalio.converter import (
 )
 from typing_extensions import override
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.cache.values import Cipher
 from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadConverter
 from countermand.saga.model.activity_inputs import REFUSED

@@ -28,8 +28,7 @@ from countermand.saga.execution.activities import Activity
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
-from countermand.tools.builtin.run_script import run_scripts_in
-from countermand.tools.sandbox.backends import BACKENDS
+from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
 
 _EXPIRE_EVERY = timedelta(hours=1)
 

@@ -23,8 +23,8 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, counted
-from countermand.saga.recovery.revoke import NotRevocable
 from countermand.saga.recovery.sagas import read_state
+from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.testing.faults import Fault, FaultInjector, FaultPoint, State, Write, differing
 from countermand.testing.playing import Conversation, RecordedAnswers, application_of, final_report, playing
 

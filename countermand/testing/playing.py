@@ -43,7 +43,7 @@ from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.residuals import settled
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.isolation import isolated
-from countermand.testing.waiting import DEADLINE
+from countermand.testing.servers import DEADLINE
 
 T = TypeVar("T")
 

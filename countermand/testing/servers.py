@@ -10,7 +10,7 @@ import shlex
 import sys
 import tempfile
 import uuid
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
@@ -37,6 +37,12 @@ from countermand.telemetry.runtimes import silent_runtime
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""
+
+DEADLINE = 90.0
+"""Seconds to wait by default: a busy machine needs most of a minute to start a program."""
+
+FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25
+"""Seconds between two checks, which grow: many checks would slow down what is waited for."""
 
 
 @asynccontextmanager
@@ -135,3 +141,25 @@ def _in_servers_group(installed: Path) -> Generator[str]:
         program.write_text(f'#!/bin/sh\nexec {join} "$@"\n', "utf-8")
         program.chmod(0o700)
         yield str(program)
+
+
+# Wait for a condition instead of sleeping.
+
+
+async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta = timedelta(seconds=DEADLINE)) -> None:
+    """Wait until the condition is truthy.
+
+    Args:
+        condition: An async function, which is called repeatedly.
+        within: How long to wait at most.
+
+    Raises:
+        AssertionError: The deadline passed.
+    """
+    loop = asyncio.get_running_loop()
+    end, interval = loop.time() + within.total_seconds(), FIRST_INTERVAL
+    while not await condition():
+        if loop.time() > end:
+            raise AssertionError(f"the condition was not met within {within.total_seconds():g} s")
+        await asyncio.sleep(interval)
+        interval = min(interval * 1.5, LONGEST_INTERVAL)

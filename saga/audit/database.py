@@ -33,8 +33,8 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from countermand._files import make_private_folder
 from countermand._imports import install_command
-from countermand._private_files import make_private_folder
 from countermand.saga.audit.chain import Lookup, Node, TreeHead, inclusion_ranges, nodes_of, range_hash
 from countermand.saga.model.errors import AuditError
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from pydantic import Field, ValidationError
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.saga.audit.chain import Signer
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import Frozen

@@ -16,7 +16,7 @@ from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import ModelBudgets, Usage
 from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.limits import SessionState
 
 AnyObject = RootModel[JsonObject]
 

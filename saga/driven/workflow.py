@@ -43,8 +43,8 @@ from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Deferred, Guard
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.script import DryRun, ScriptPlan, ScriptRunner, checking_ids
-from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
 
 HAS_ENDED = "the transaction has ended"

@@ -13,8 +13,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from countermand.saga.execution.activity_calls import LateAttempts
 from countermand.saga.execution.evidence import check_environment, undo_on_evidence, verified_undo
-from countermand.saga.history.closed import read_closed
-from countermand.saga.history.runs import read_left_out
+from countermand.saga.history.runs import read_closed, read_left_out
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     UNAVAILABLE,

@@ -27,7 +27,7 @@ from countermand.saga.audit.entries import (
     digest,
 )
 from countermand.saga.execution.step import Step
-from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import AUDIT
 from countermand.saga.model.in_workflow import recorded_answer, uninterrupted

@@ -11,8 +11,8 @@ from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.journal import Journal, repeated_steps, slim
 from countermand.saga.execution.step import Step, Wait
 from countermand.saga.execution.step_locks import StepLocks
-from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.requests import publish_state
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of

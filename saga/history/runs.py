@@ -1,24 +1,26 @@
 """Reads a saga from the runs of all its workflows: its steps, its large payloads, and whether it holds its locks."""
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import OrderedDict
 from contextlib import suppress
-from datetime import UTC
+from datetime import UTC, datetime
+from operator import not_
 from weakref import WeakKeyDictionary
 
+from pydantic import Field
 from temporalio.api.history.v1 import HistoryEvent
-from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.client import Client, Interceptor, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.exceptions import ApplicationError, TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.closed import read_closed
 from countermand.saga.history.requests import SAGA_STATE, if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import UNFINISHED, SagaState
-from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
+from countermand.saga.model.reports import UNFINISHED, Cause, Residual, SagaState
+from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, StepContext
 
 APPLICATION_SAGA = "ApplicationSaga"
 
@@ -204,3 +206,63 @@ async def holds_locks(client: Client, workflow_id: str) -> bool:
 
 def _state(execution: WorkflowExecutionDescription) -> str | None:
     return execution.typed_search_attributes.get(SAGA_STATE)
+
+
+# A closed saga as its record has it, for when Temporal has deleted its history.
+
+
+class ClosedSaga(Frozen):
+    """How a workflow left a saga, with everything that its undos need. Reads are not kept."""
+
+    id: str
+    state: SagaState
+    cause: Cause | None = None
+    failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
+    residuals: tuple[Residual, ...] = ()
+    steps: tuple[RecordedStep, ...] = Field(min_length=1)
+    started: datetime
+    decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
+    task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
+    options: SagaOptions = SagaOptions()
+    request: str = Field(default="", exclude_if=not_, description="With an idempotency key, the digest of its input.")
+    answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
+    repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_, description="Done before: never undone.")
+
+    @property
+    def principal(self) -> Principal:
+        """The principal on whose behalf the saga ran."""
+        return self.steps[0].call.principal
+
+
+class ClosedSagas(Interceptor, ABC):
+    """Attaches the record to a client, as ``ToolsetInterceptor`` does tools. It intercepts no call."""
+
+    @abstractmethod
+    async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+        """One execution of a saga until it is deleted, or the newest until it expires; the client decrypts it."""
+
+    @abstractmethod
+    async def why_gone(self, saga_id: str) -> str | None:
+        """Why a saga that the audit log knows has no record; None if the log does not know it."""
+
+    @abstractmethod
+    async def delete_expired(self) -> None:
+        """Delete some of the records whose retention has ended."""
+
+
+def closed_sagas_of(client: Client) -> ClosedSagas | None:
+    """The record that a client was connected with; None without an audit log."""
+    interceptors = client.config(active_config=True)["interceptors"]
+    return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
+
+
+async def read_closed(client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+    """A saga's record, by default its newest execution's. Raises ``AuditError`` if it was edited, or is unavailable."""
+    records = closed_sagas_of(client)
+    return await records.find(client, saga_id, execution) if records else None
+
+
+async def why_gone(client: Client, saga_id: str) -> str | None:
+    """Return why a saga has neither a history nor a record any more, or None if it never existed."""
+    records = closed_sagas_of(client)
+    return await records.why_gone(saga_id) if records else None

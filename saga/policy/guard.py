@@ -42,9 +42,8 @@ from countermand.saga.policy.calls import (
     stored_arguments,
 )
 from countermand.saga.policy.daily_limits import Reservations
-from countermand.saga.policy.limits import Spending, check_complete, purchase_of
+from countermand.saga.policy.limits import SessionState, Spending, check_complete, purchase_of
 from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids, passages_of, said_by_user
-from countermand.saga.policy.session import SessionState
 
 _MAX_NAME = 80
 

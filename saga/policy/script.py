@@ -30,8 +30,8 @@ from countermand.saga.model.types import Effect, Frozen, JsonObject
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, is_simulated
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import id_fields
-from countermand.saga.policy.session import SessionState
 
 # The dry run: the steps that the agents would run, without running them.
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import aliased
 from countermand.saga.audit.chain import RecordSeal
 from countermand.saga.audit.checks import StoredClosing
 from countermand.saga.audit.database import ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
-from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.ids import StepKey
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal

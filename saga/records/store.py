@@ -22,8 +22,7 @@ from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow, r
 from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaEntries
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
-from countermand.saga.history.runs import read_left_out
+from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_of, read_left_out
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import StepKey

@@ -8,9 +8,8 @@ from pydantic import Field
 from temporalio.client import Client
 
 from countermand.saga.execution.residuals import ResidualsInput
-from countermand.saga.history.closed import why_gone
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.history.runs import read_execution
+from countermand.saga.history.runs import read_execution, why_gone
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import StepKey, parse_key

@@ -28,9 +28,8 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.policy.limits import irreversible_steps_if_whole
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
-from countermand.saga.recovery.revoke import resume_revocation
 from countermand.saga.recovery.sagas import deciding_run, final_state
-from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo, tools_for
+from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, resume_revocation, start_undo, tools_for
 
 
 @dataclass(frozen=True, kw_only=True)

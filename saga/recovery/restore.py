@@ -16,10 +16,9 @@ from temporalio.common import WorkflowIDConflictPolicy
 
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
-from countermand.saga.history.closed import read_closed
 from countermand.saga.history.requests import SAGA_STATE, StoredData, bounded_gather, if_found, initial_state, owner_in
 from countermand.saga.history.restored import RESTORED, STOPPED, after_backup, for_a_person
-from countermand.saga.history.runs import all_steps, describe_workflow, inherited_options, read_execution
+from countermand.saga.history.runs import all_steps, describe_workflow, inherited_options, read_closed, read_execution
 from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, execution_of, saga_id_of

@@ -11,8 +11,7 @@ from pathlib import Path
 
 from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
-from countermand.testing.servers import servers_group
-from countermand.testing.waiting import until
+from countermand.testing.servers import servers_group, until
 from tests.support.forked import Forked, Launch, fork_command
 
 Process = asyncio.subprocess.Process | Forked

@@ -8,7 +8,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
-from countermand.testing.waiting import DEADLINE
+from countermand.testing.servers import DEADLINE
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ _RETURNED = "tests/integration/simulation/test_simulation.py::test_no_effect_rem
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
 _UNCHECKED = "    return UndoOutput(effective=(await undo()).effective)\n"
 
-IMPATIENT = Change("countermand/testing/waiting.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
+IMPATIENT = Change("countermand/testing/servers.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
 """Made in every copy, also in the control: a mutant may fail by waiting in vain."""
 
 

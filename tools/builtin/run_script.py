@@ -3,6 +3,7 @@
 It can change nothing, so it is a read: what it finds out becomes an effect only through other tools.
 """
 
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -15,7 +16,8 @@ from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
-from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
+from countermand.tools.sandbox import bwrap, firecracker, microvm
+from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed, SandboxName
 
 LIMITS = Limits()
 
@@ -23,6 +25,12 @@ _PROGRAMS = {"python": "python3", "shell": "sh"}
 _SCRIPT = ".script"
 
 _sandbox: ContextVar[Sandbox | None] = ContextVar("sandbox", default=None)
+
+BACKENDS: Mapping[SandboxName, Sandbox] = {
+    "vm": microvm.run,
+    "shared-kernel": bwrap.run,
+    "firecracker": firecracker.run,
+}
 
 
 def run_scripts_in(sandbox: Sandbox) -> AbstractContextManager[None]:

@@ -20,7 +20,7 @@ from countermand.saga.policy.daily_limits import (
     reserve_limit,
     restart_model_use,
 )
-from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, revoke
 from countermand.tools.builtin.plan_script import run_plan_script
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorator import irreversible, read_only

@@ -19,7 +19,7 @@ from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.callbacks import Declaration, arguments_of, complete
+from countermand.tools.declaration import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context

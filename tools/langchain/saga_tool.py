@@ -26,7 +26,7 @@ from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, T
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext, Undone
-from countermand.tools.callbacks import Declaration
+from countermand.tools.declaration import Declaration
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.results import Results, failure_in
 

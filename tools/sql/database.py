@@ -24,12 +24,11 @@ from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.decorator import compensable, read_only
-from countermand.tools.sql.bookkeeping import BOOKKEEPING
+from countermand.tools.sql.bookkeeping import BOOKKEEPING, Conflict, is_conflict, is_read_only, is_rejection, reason_of
 from countermand.tools.sql.dialects.base import Dialect, Harmless
 from countermand.tools.sql.dialects.mysql import MySQL
 from countermand.tools.sql.dialects.postgresql import PostgreSQL
 from countermand.tools.sql.dialects.sqlite import SQLite
-from countermand.tools.sql.failures import Conflict, is_conflict, is_read_only, is_rejection, reason_of
 from countermand.tools.sql.journal import find_by_key, undo_once, write_once
 from countermand.tools.sql.marks import SWEEP_EVERY, sweep, when_free
 from countermand.tools.sql.rows import Rows

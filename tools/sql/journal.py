@@ -13,10 +13,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.sql.bookkeeping import JOURNAL
+from countermand.tools.sql.bookkeeping import JOURNAL, Conflict, is_rejection, reason_of
 from countermand.tools.sql.capture import Capture, check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
-from countermand.tools.sql.failures import Conflict, is_rejection, reason_of
 from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.tables import (

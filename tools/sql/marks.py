@@ -27,8 +27,7 @@ from countermand.saga.model.errors import ToolBusy, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import parse_key
 from countermand.saga.model.locks import Wait, loses_deadlock
 from countermand.saga.model.types import StepContext
-from countermand.tools.sql.bookkeeping import MARKS, WAITS
-from countermand.tools.sql.failures import is_rejection
+from countermand.tools.sql.bookkeeping import MARKS, WAITS, is_rejection
 from countermand.tools.sql.tables import Change, Image, Tables, bound, matches, part, plus, row_name
 
 _Placed = Row[*tuple[Any, ...]]

@@ -8,7 +8,7 @@ from sqlalchemy import Connection, event, select
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state
 
-from countermand.tools.sql.failures import Conflict
+from countermand.tools.sql.bookkeeping import Conflict
 from countermand.tools.sql.tables import row_name
 
 _Comparable = int | float | Decimal | str | date | Enum | None

@@ -12,7 +12,7 @@ from cyclopts import App, Parameter
 from temporalio.client import Client
 from temporalio.service import RPCError
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.team.packs import load_tools
 from countermand.cache.connection import Connection, ConnectionOptions
@@ -50,8 +50,7 @@ from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
 from countermand.saga.recovery.stuck import StrandedStep, stranded_steps
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Role, User, account_named
+from countermand.servers.access.users import Role, User, account_named, token_hash
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
 

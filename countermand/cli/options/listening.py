@@ -16,8 +16,7 @@ from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import CommandError
 from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.tokens import load_users, token_hash
-from countermand.servers.access.users import Quotas, User
+from countermand.servers.access.users import Quotas, User, load_users, token_hash
 from countermand.settings import Settings
 
 UsersFile = Annotated[

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import Field
 
-from countermand._private_files import make_private_folder
+from countermand._files import make_private_folder
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
 

@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User
+from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User, token_hash
 
 
 @dataclass(frozen=True)

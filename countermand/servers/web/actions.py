@@ -9,14 +9,16 @@ from typing_extensions import override
 from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
+from countermand.agents.team.packs import Simulator
 from countermand.saga.execution.residuals import Choice, Decision
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.revoke import revoke
-from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, Permission
-from countermand.servers.web import conversations, uploads
+from countermand.saga.recovery.undo_saga import revoke
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, NotFound, Permission
+from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId, key_of
+from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import cancel_saga
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
@@ -90,7 +92,7 @@ class SwarmControl(OfBatch):
 
 async def say(call: Call, message: Message) -> JsonValue:
     """Send a message; its turn appears in the session's topic."""
-    chat = await conversations.chat_of(call, message.session)
+    chat = await sessions.chat_of(call, message.session)
     return as_json(await chat.say(Say(text=message.text, by=call.user.name), key_of(call)))
 
 
@@ -110,7 +112,7 @@ async def edit(call: Call, given: Replacement) -> JsonValue:
 
 
 async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
-    chat = await conversations.chat_of(call, given.session)
+    chat = await sessions.chat_of(call, given.session)
     editing, policy, tool = await Editing.read(chat, given.turn, newest), chat.team.policy, revoke_transaction.name
     # Customers may undo only what they could have the agent undo, with no rule in between.
     offered = tool in chat.team.tools - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
@@ -171,3 +173,33 @@ async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
             queue = swarms.queue_of_swarms(call.site.template.task_queue)
             await swarms.resume(client, batch, retry=control.action == "retry", task_queue=queue)
     return {}
+
+
+# The switches for the faults of simulated providers.
+
+
+class FaultChoice(Frozen):
+    """A fault to switch on or off."""
+
+    fault: Name
+    on: StrictBool
+
+
+def simulator_of(call: Call) -> Simulator:
+    """The simulator. All tenants share it, so it is for the operators of the default tenant. Raises ``Denied``."""
+    call.user.check(Permission.OPERATE, ANONYMOUS, "simulator")
+    if call.site.simulator is None:
+        raise NotFound("simulator")
+    return call.site.simulator
+
+
+async def switch_fault(call: Call, given: FaultChoice) -> JsonValue:
+    """Switch a fault; returns the simulator's state."""
+    simulator = simulator_of(call)
+    await simulator.switch(given.fault, on=given.on)
+    return as_json(await simulator.read())
+
+
+async def read_simulator(simulator: Simulator, table: Table) -> None:
+    """The faults, and what the providers hold."""
+    table.put("state", as_json(await simulator.read()))

@@ -40,7 +40,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import NotFound, Permission
-from countermand.servers.web import conversations
+from countermand.servers.web import sessions
 from countermand.servers.web.actions import Approval, approve
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.events import open_topic
@@ -123,7 +123,7 @@ class Run:
         if said is None or not isinstance(said.content, str) or not said.content.strip():
             raise _Invalid("the last user message must be a text")
         message, key = Say(text=said.content, by=self.call.user.name), key_of(self.call, default=self.given.run_id)
-        return await (await conversations.chat_of(self.call, self.given.thread_id)).say(message, key)
+        return await (await sessions.chat_of(self.call, self.given.thread_id)).say(message, key)
 
     async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
         decisions = [_decision(entry) for entry in entries]
@@ -200,7 +200,7 @@ async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
     if found is None:
         raise NotFound(f"turn {saga_id!r}")
     session, kind, number = found.groups()
-    await conversations.find(call, session, Permission.CHAT, must_exist=True)
+    await sessions.find(call, session, Permission.CHAT, must_exist=True)
     turn_id = f"{session}/t{number}"
     first = TurnTicket(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
     if kind == "t":

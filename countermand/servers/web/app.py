@@ -19,7 +19,7 @@ from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, Effect
 from countermand.saga.records.lines import Search
 from countermand.saga.recovery.completions import InvalidCompletion, complete
 from countermand.servers.access.users import GRANTS, Denied, Permission
-from countermand.servers.web import actions, agui, events, faults, orders, sign_in, uploads
+from countermand.servers.web import actions, agui, events, orders, sign_in, uploads
 from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
 from countermand.servers.web.sign_in import SameOrigin
 from countermand.servers.web.site import Call, Site
@@ -60,7 +60,7 @@ async def stripe_webhook(site: Site, request: Request) -> Response:
     """Take an event of Stripe."""
     if find_spec("stripe") is None:
         raise Denied("this server lacks the extra 'stripe'")
-    from countermand.tools.providers.stripe.webhooks import InvalidWebhook, completions_in  # noqa: PLC0415 - optional
+    from countermand.tools.providers.stripe.tools import InvalidWebhook, completions_in  # noqa: PLC0415 - optional
 
     try:
         completions = await completions_in(await request.body(), request.headers.get("stripe-signature", ""))
@@ -116,7 +116,7 @@ ENDPOINTS = (
     guarded("POST /api/swarms", Permission.OPERATE, actions.SwarmControl, actions.control_swarm),
     guarded("POST /api/batches/check", Permission.OPERATE, uploads.Upload, uploads.check, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),
-    guarded("POST /api/faults", Permission.OPERATE, faults.Switch, faults.switch),
+    guarded("POST /api/faults", Permission.OPERATE, actions.FaultChoice, actions.switch_fault),
     guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent),
     public(f"POST {CALLBACKS}{{token}}", callback),
     public("POST /webhooks/stripe", stripe_webhook),

@@ -13,7 +13,7 @@ from temporalio.client import Client
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
 from countermand.servers.access.users import NotFound, NotSignedIn, Permission, TooManyRequests
-from countermand.servers.web import conversations, faults, inbox, orders, swarms
+from countermand.servers.web import actions, inbox, orders, sessions, swarms
 from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
 from countermand.servers.web.live import Source, Table, repeated
 from countermand.servers.web.sagas import follow_page
@@ -28,7 +28,7 @@ Opener = Callable[[Call, Permission, str], Awaitable[Source]]
 
 
 async def _session(call: Call, permission: Permission, name: str) -> Source:
-    session, feed = await conversations.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
+    session, feed = await sessions.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
 
     async def read(table: Table) -> None:
         await SessionReader(call.site.client, feed, session, table, call.user.sees_errors).run()
@@ -54,7 +54,7 @@ async def _swarm(call: Call, permission: Permission, batch: str) -> Source:
 
 
 async def _simulator(call: Call, _permission: Permission, _argument: str) -> Source:
-    return Source("simulator", repeated(partial(faults.read, faults.simulator_of(call))))
+    return Source("simulator", repeated(partial(actions.read_simulator, actions.simulator_of(call))))
 
 
 def _list(read: Callable[[Client, Principal, Table], Awaitable[None]]) -> Opener:

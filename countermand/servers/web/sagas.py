@@ -14,8 +14,8 @@ from countermand.agents.context.messages import Withdrawn
 from countermand.agents.turn.messages import Relay, TurnResult
 from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found, read_start_input
+from countermand.saga.history.runs import read_closed, why_gone
 from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState

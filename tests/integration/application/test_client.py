@@ -11,7 +11,7 @@ from temporalio.client import Client
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, compensable
 from countermand.operations import revoke
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import revoked_among
+from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
 from tests.support.own_graphs import GO, THREAD, chain
 

@@ -33,7 +33,7 @@ from countermand.cache.values import Context
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.types import JsonObject, Outcome, StepContext
 from countermand.saga.model.values import EXACT_VALUE

@@ -25,7 +25,7 @@ from countermand import (
 )
 from countermand.agents.graphs.builtin_tools import abort_transaction
 from countermand.operations import Completion, InvalidCompletion, complete, settled
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.own_graphs import GO, THREAD, Desk
 
 

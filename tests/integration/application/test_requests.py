@@ -39,7 +39,7 @@ from countermand import (
     irreversible,
 )
 from countermand.saga.history.runs import describe_workflow
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 
 APPROVE = {"decisions": [{"type": "approve"}]}

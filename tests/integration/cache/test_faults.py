@@ -9,7 +9,7 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import CacheCounters, ContextRef, FeedLost
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.contexts import KEY, context
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 

@@ -17,8 +17,7 @@ from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Quotas, Role, User
+from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.sessions import TOOL_RULES
 from tests.support.contexts import context
 from tests.support.mcp.sessions import Sessions

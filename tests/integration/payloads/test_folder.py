@@ -18,10 +18,10 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.ids import RECOVER, without_execution
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.replay.bundle import record
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED

@@ -16,7 +16,7 @@ from countermand.saga import PlannedSaga
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import StepContext
-from countermand.saga.recovery.revoke import revoke
+from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.env import replay_all
 from order_desk.client import providers_at
 from order_desk.inventory import Reservation, ReserveStock, reserve_stock

@@ -21,9 +21,9 @@ from countermand import (
 from countermand.saga import CauseKind, PlannedSaga
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import revoke
+from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.env import Steps
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 

@@ -7,7 +7,7 @@ from temporalio.exceptions import ApplicationError
 from countermand import SagaReport, SagaState
 from countermand.saga import Cause, CauseKind
 from countermand.saga.model.types import Outcome
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.sagas.hand_written import (
     ContinuesAsNew,
     DoesNotCatchTheRollback,

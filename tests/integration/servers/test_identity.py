@@ -17,8 +17,7 @@ from countermand.cli.options.listening import listen, open_door, serve_app, url_
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import ProviderUnavailable
-from countermand.servers.access.tokens import UsersInvalid, load_users
-from countermand.servers.access.users import Denied, NotSignedIn, Role, User
+from countermand.servers.access.users import Denied, NotSignedIn, Role, User, UsersInvalid, load_users
 from countermand.settings import Settings
 
 KEY = ECKey.generate_key(parameters={"kid": "ours"})

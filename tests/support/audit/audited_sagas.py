@@ -14,7 +14,7 @@ from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.model.toolset import tools_of
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 

@@ -9,7 +9,7 @@ from temporalio.client import Client
 from countermand import Failed, Frozen, Pending, StepContext, ToolRefused, Toolset, Undone, compensable, irreversible
 from countermand.saga import PendingStep
 from countermand.saga.recovery.sagas import read_report
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 
 
 @dataclass

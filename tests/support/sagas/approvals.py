@@ -8,7 +8,7 @@ from temporalio.service import RPCError
 
 from countermand import SagaReport
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 
 
 async def wait_for_approvals(turn: WorkflowHandle[Any, Any], number: int = 1) -> tuple[ApprovalRequest, ...]:

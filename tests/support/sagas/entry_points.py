@@ -36,7 +36,7 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
 from tests.support.models.chat_orders import BYE, COMMIT, calls

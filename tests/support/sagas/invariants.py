@@ -8,7 +8,7 @@ from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Outcome
-from countermand.testing.waiting import DEADLINE
+from countermand.testing.servers import DEADLINE
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
 from tests.support.sagas.scripted_saga import Script, UndoTo

@@ -1,8 +1,7 @@
 """Every role, as the owner of something, as another user of its tenant, and as the owner's namesake in another."""
 
 from countermand.servers.access.door import Door
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Quotas, Role, User
+from countermand.servers.access.users import Quotas, Role, User, token_hash
 
 EVERYONE = frozenset(f"{role}-{relation}" for role in Role for relation in ("own", "other", "foreign"))
 """The callers, by their tokens."""

@@ -11,7 +11,7 @@ from temporalio.service import RPCError
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import tools_of
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 
 
 async def new_namespace(client: Client, *, retention: timedelta) -> Client:

@@ -14,8 +14,7 @@ from typing import TypedDict
 import psycopg
 import pytest
 
-from countermand.testing.servers import servers_group
-from countermand.testing.waiting import until
+from countermand.testing.servers import servers_group, until
 from tests.support.programs import CONDA_FORGE, INITDB
 from tests.support.servers.redis_servers import free_port
 

@@ -24,8 +24,7 @@ from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.servers.access.door import Door
-from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Quotas, Role, User
+from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
 from order_desk.client import providers_at

@@ -12,7 +12,7 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import CacheCounters, FeedEvent
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.contexts import context
 from tests.support.servers.certificates import write_certificate
 from tests.support.servers.redis_servers import (

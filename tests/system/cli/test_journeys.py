@@ -21,7 +21,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands

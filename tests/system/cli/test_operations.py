@@ -10,7 +10,7 @@ from temporalio.client import Client
 
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.servers.namespaces import new_namespace

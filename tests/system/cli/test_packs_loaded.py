@@ -15,7 +15,7 @@ from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.commands import CommandResult, Commands

@@ -9,8 +9,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from countermand.testing.servers import servers_group
-from countermand.testing.waiting import until
+from countermand.testing.servers import servers_group, until
 from tests.support.commands import Commands
 
 APP = '''

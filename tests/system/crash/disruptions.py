@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.system.crash.cases import Disruption

@@ -14,7 +14,7 @@ from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
-from countermand.testing.waiting import DEADLINE, until
+from countermand.testing.servers import DEADLINE, until
 from order_desk.teams import ORDER_TEAM
 from order_desk.world.faults import Fault
 from tests.support.sagas.planned_orders import order_plan

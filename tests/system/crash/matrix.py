@@ -10,7 +10,7 @@ from random import Random
 
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Frozen
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.system.crash.cases import SINGLE_ORDER, Case
 from tests.system.crash.disruptions import disrupt_all, disrupt_one
 from tests.system.crash.holding import Held, NotHeld, begin, check_held, wait_held

@@ -17,7 +17,7 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.reports import SagaState
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from tests.support.commands import Commands
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase

@@ -20,7 +20,7 @@ from countermand.saga.model.toolset import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.settings import Settings
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED

@@ -8,7 +8,7 @@ import pytest
 from countermand import Policy
 from countermand.cli import main
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands

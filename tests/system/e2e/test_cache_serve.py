@@ -13,7 +13,7 @@ from fastmcp.client.transports import ClientTransport, StdioTransport
 from countermand.cache.mcp_server import FeedPage
 from countermand.cache.values import FeedEvent
 from countermand.saga.model.types import JsonObject
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 

@@ -19,7 +19,7 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.cli import main
 from countermand.runtime.client import connect
 from countermand.settings import Settings
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from order_desk.world.control import State
 from tests.support.commands import CommandResult, Commands, Running

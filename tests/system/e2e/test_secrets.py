@@ -29,10 +29,10 @@ from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
-from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import token_hash
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.model_server import Provider, serve_provider

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.testing.waiting import DEADLINE, until
+from countermand.testing.servers import DEADLINE, until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands, Process, Running
 from tests.support.sagas.planned_orders import EFFECTS

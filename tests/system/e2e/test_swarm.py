@@ -8,7 +8,7 @@ import pytest
 from countermand import SagaState
 from countermand.agents.swarm.report import LineReport, SwarmReport
 from countermand.agents.turn.ending import Ending
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 

@@ -14,7 +14,7 @@ from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
 from countermand.saga.model.ids import without_execution
 from countermand.settings import Settings
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED

@@ -17,7 +17,7 @@ from countermand.runtime.worker import build_worker, run_workers
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stuck import stranded_steps
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.payments import CapturePayment
 from order_desk.testing import DemoEnv, WorldUnderTest

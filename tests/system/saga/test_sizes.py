@@ -20,8 +20,8 @@ from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import revoke
-from countermand.testing.waiting import until
+from countermand.saga.recovery.undo_saga import revoke
+from countermand.testing.servers import until
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.namespaces import new_namespace

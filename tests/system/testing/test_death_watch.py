@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.servers.redis_servers import valkey_program
 from tests.system.testing import mid_flight
 

@@ -1,20 +1,30 @@
 """The tools of the Stripe pack."""
 
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Annotated
 
-from pydantic import Field, StringConstraints
+import stripe
+from pydantic import BaseModel, Field, StringConstraints, ValidationError
 
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring
-from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.pending import Completion, Failed, Pending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.providers.stripe import payments
-from countermand.tools.providers.stripe.effects import list_captures, list_holds
-from countermand.tools.providers.stripe.payments import CardPayment, Charge
+from countermand.tools.providers.stripe.connection import (
+    CAPTURE_KEY,
+    KEY,
+    answered,
+    client,
+    current_account,
+    metadata_of,
+)
+from countermand.tools.providers.stripe.payments import CardPayment, Charge, failure_of, list_captures, list_holds
 
 PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_length=255)]
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
@@ -99,3 +109,59 @@ def _charge(args: HoldCardPayment) -> Charge:
 
 
 TOOLS = Toolset(hold_card_payment, capture_card_payment)
+
+
+# Stripe's webhooks as hints: events may be lost, doubled or reordered, so no status in them is believed.
+
+
+class InvalidWebhook(CountermandError):
+    """The request is not a recent event that Stripe has signed."""
+
+
+class _Subject(BaseModel):
+    id: str = ""
+    object: str = ""
+    metadata: dict[str, str] | None = None
+
+
+class _Data(BaseModel):
+    object: _Subject
+
+
+class _Event(BaseModel):
+    data: _Data
+
+
+async def completions_in(payload: bytes, signature: str) -> list[Completion]:
+    """What an event means for steps; nothing if its object is not a step's.
+
+    Args:
+        payload: The request's body, unchanged.
+        signature: Its header ``Stripe-Signature``.
+
+    Raises:
+        InvalidWebhook: It is forged, too old or malformed, or no secret is set.
+        ToolError: Its refund can't be read; answer with an error, so that Stripe sends it again.
+    """
+    subject = _verified(payload, signature).data.object
+    keys = [key for field, key in (subject.metadata or {}).items() if field in {KEY, CAPTURE_KEY}]
+    with suppress(ValidationError):
+        if subject.object == "payment_intent":
+            # The probe or the undo reads the payment.
+            return [Completion(key=f"{key}{suffix}", status="changed") for key in keys for suffix in ("", ":undo")]
+        if subject.object == "refund" and keys:
+            # Read here, since it may fail weeks after its saga has ended.
+            refund = await answered(client().v1.refunds.retrieve_async(subject.id))
+            key, failure = metadata_of(refund, KEY) or "", failure_of(refund)
+            return [Completion(key=key, status="failed" if failure else "changed", reason=failure, by="stripe")]
+    return []
+
+
+def _verified(payload: bytes, signature: str) -> _Event:
+    if not (secret := current_account().webhook_secret.get_secret_value()):
+        raise InvalidWebhook("webhooks are off: set STRIPE_WEBHOOK_SECRET")
+    try:
+        stripe.WebhookSignature.verify_header(payload.decode(), signature, secret, stripe.Webhook.DEFAULT_TOLERANCE)
+        return _Event.model_validate_json(payload)
+    except (stripe.SignatureVerificationError, ValueError, TypeError):
+        raise InvalidWebhook("this is not a recent event that is signed with STRIPE_WEBHOOK_SECRET") from None

@@ -17,7 +17,7 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.env import Talk
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds

@@ -26,10 +26,10 @@ from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, repair
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
+from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.env import Talk
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
 from tests.support.models.cashier import PARTIAL_ORDERS

@@ -16,7 +16,7 @@ from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 

@@ -1,7 +1,7 @@
 """Sagas over HTTP faults, and over a chat's session."""
 
 from countermand import SagaState
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.runner import SagaRunner, call

@@ -11,7 +11,7 @@ from countermand import Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import EndRequest, Notes, OpenTransaction
 from countermand.saga.driven.workflow import ApplicationSaga
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.providers.bank import UNANSWERED, booked, debit, wire
 from tests.support.sagas.entry_points import EntryPoints
 from tests.support.sagas.histories import check_workflows

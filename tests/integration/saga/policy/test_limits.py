@@ -23,7 +23,7 @@ from countermand.saga.policy.daily_limits import (
 )
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls

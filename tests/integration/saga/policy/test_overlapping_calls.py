@@ -10,7 +10,7 @@ from temporalio.worker import Worker
 
 from countermand import Limit, Limits, Money, Policy, SagaReport, SagaRolledBack, ToolRefused, transaction
 from countermand.saga.recovery.sagas import read_report
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.providers.bank import BANK, DECLINED, Posting, booked
 from tests.support.sagas.entry_points import EntryPoints
 from tests.support.sagas.histories import check_workflows

@@ -8,8 +8,8 @@ from countermand.saga import CauseKind, PlannedSaga, SagaOptions
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import revoke
-from countermand.testing.waiting import until
+from countermand.saga.recovery.undo_saga import revoke
+from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.providers.bank import DECLINED, UNANSWERED, booked, principals

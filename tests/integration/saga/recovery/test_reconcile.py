@@ -9,10 +9,9 @@ from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile, repair
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga
-from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.testing.waiting import until
+from countermand.saga.recovery.undo_saga import UndoSaga, revoke
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 

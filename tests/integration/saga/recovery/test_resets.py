@@ -20,7 +20,7 @@ from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments

@@ -16,9 +16,9 @@ from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide
-from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
-from countermand.testing.waiting import until
+from countermand.saga.recovery.undo_saga import revoke
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds

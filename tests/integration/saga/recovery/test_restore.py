@@ -23,10 +23,9 @@ from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import FindingKind, reconcile, repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
-from countermand.saga.recovery.revoke import NotRevocable, revoke
 from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
-from countermand.saga.recovery.undo_saga import Revoked, UndoSagaInput, start_undo
-from countermand.testing.waiting import until
+from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaInput, revoke, start_undo
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds

@@ -6,7 +6,7 @@ from countermand import SagaReport, SagaState
 from countermand.operations import revoke
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.sagas.runner import Call, SagaRunner, call
 from tests.support.sagas.scripted_saga import ScriptedSaga
 

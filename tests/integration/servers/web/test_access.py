@@ -23,7 +23,7 @@ from countermand.servers.access.mcp import http_config
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
 from tests.support.servers.redis_servers import PATIENT, RedisServer

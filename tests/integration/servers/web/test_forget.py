@@ -23,7 +23,7 @@ from countermand.saga.model.pending import Completion
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.completions import complete
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_shop import Shop

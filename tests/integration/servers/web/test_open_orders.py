@@ -15,7 +15,7 @@ from countermand.runtime.erasure import NotErased, forget
 from countermand.saga.audit.log import SALTS_FILE, Salts
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.env import SagaEnv
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.models.travel import PACK, TRAVEL
 from tests.support.servers.redis_servers import PATIENT, RedisServer

@@ -15,11 +15,10 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.revoke import revoke
-from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import servers
 from countermand.testing.replay.bundle import Bundle, record, save
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest

@@ -15,7 +15,7 @@ from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
 from countermand.saga.recovery.residuals import latest_report
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from countermand.tools.langchain.results import ExternalResult
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served

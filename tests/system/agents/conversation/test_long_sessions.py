@@ -10,7 +10,7 @@ from countermand.agents.conversation.client import SessionBusy
 from countermand.agents.conversation.state import SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
 from countermand.testing.env import Talk
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 
 WORDS = "x" * 2_000

@@ -10,7 +10,7 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds

@@ -15,7 +15,7 @@ from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.models.cashier import PARTIAL_ORDERS
 

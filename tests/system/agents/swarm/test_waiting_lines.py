@@ -6,7 +6,7 @@ from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState, status_of
 from countermand.operations import Completion, complete
 from countermand.testing.env import SagaEnv
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.models.travel import PACK, TRAVEL
 from tests.support.providers.slow_bank import awaited
 

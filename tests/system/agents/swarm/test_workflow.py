@@ -23,7 +23,7 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.ids import SWARM
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.cashier import PARTIAL_ORDERS

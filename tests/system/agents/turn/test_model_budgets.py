@@ -17,7 +17,7 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import Talk
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider

@@ -15,7 +15,7 @@ import order_desk
 from countermand._imports import install_command
 from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from tests.support.commands import Commands, Running, alive
 
 

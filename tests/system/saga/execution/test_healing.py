@@ -37,7 +37,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import calls
 from tests.support.sagas.histories import check_workflows

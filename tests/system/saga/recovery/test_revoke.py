@@ -7,7 +7,7 @@ from temporalio.client import Client
 from countermand import CountermandError, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.revoke import NotRevocable, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revoke
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN

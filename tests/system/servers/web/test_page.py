@@ -17,7 +17,7 @@ from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
 from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import RedisServer

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from countermand.settings import Settings
+from countermand.tools.builtin.run_script import BACKENDS
 from countermand.tools.sandbox import microvm
-from countermand.tools.sandbox.backends import BACKENDS
 from countermand.tools.sandbox.job import Limits, SandboxFailed
 
 

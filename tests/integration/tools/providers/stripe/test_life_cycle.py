@@ -14,7 +14,7 @@ from countermand import PlannedStep, SagaState, ToolRefused
 from countermand.operations import revoke, settled
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.site import Site
-from countermand.tools.providers.stripe import effects
+from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.connection import client
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
@@ -138,6 +138,6 @@ async def test_an_old_payment_is_listed_if_its_refund_has_failed(
     paid = await saga_env.run_plan(hold("refundFail"), CAPTURE)
     await revoke(saga_env.client, paid.id, by="test", actor="user", reason="returned")
     await saga_env.world.advance_clock(20 * 86_400)
-    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 20 * 86_400))
+    monkeypatch.setattr(payments, "time", SimpleNamespace(time=lambda: time.time() + 20 * 86_400))
 
-    assert [(paid.id in effect.key, effect.amount) for effect in await effects.list_captures()] == [(True, 5000)]
+    assert [(paid.id in effect.key, effect.amount) for effect in await payments.list_captures()] == [(True, 5000)]

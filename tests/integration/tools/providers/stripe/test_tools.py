@@ -7,7 +7,7 @@ import pytest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import ProbeAnswer
-from countermand.testing.waiting import until
+from countermand.testing.servers import until
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
     HoldCardPayment,

@@ -1,13 +1,28 @@
-"""One-line errors for the files that users write: teams, scripts and prices."""
+"""Private files that Countermand creates, and one-line errors for those that users write."""
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from pathlib import Path
 
 import yaml
 from pydantic import ValidationError
 
 Location = tuple[int | str, ...]
 """The path of a field, as pydantic reports it."""
+
+
+# Folders and files that only their user can read.
+
+
+def make_private_folder(folder: Path) -> None:
+    """Create a folder and its missing parents, each closed to other users. Existing ones stay as they are."""
+    # ``mkdir(parents=True)`` applies its mode only to the last folder.
+    if not folder.parent.exists():
+        make_private_folder(folder.parent)
+    folder.mkdir(mode=0o700, exist_ok=True)
+
+
+# One-line errors for the files that users write: teams, scripts and prices.
 
 
 def dotted(location: Location) -> str:
