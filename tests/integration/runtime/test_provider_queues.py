@@ -13,6 +13,7 @@ from countermand.agents.swarm.client import queue_of_swarms
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import queue_of_provider, run_workers
 from countermand.saga import PlannedSaga
+from countermand.saga.model.options import Monitoring
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import StepContext
@@ -45,8 +46,8 @@ SERVED = Toolset(
         name="rated_reserve",
         forward=_reserve,
         undo_name="rated_release",
-        list_effects=None,
-        provider="warehouse",
+        monitoring=Monitoring(),
+        execution=dataclasses.replace(reserve_stock.declaration.execution, provider="warehouse"),
     )
 )
 

@@ -58,8 +58,13 @@ def test_an_undo_has_its_own_limits_or_those_of_its_call(execution: Execution) -
 
 def test_each_declaration_raises_the_guarantee() -> None:
     keyed = Hotel().tool(Execution())
-    probed = replace(keyed, idempotent=False, undoes_by_key=False)
-    tools = (replace(probed, probe=None), probed, keyed, replace(keyed, rejects_late_calls=True))
+    probed = replace(keyed, guarantees=Guarantees(), undoes_by_key=False)
+    tools = (
+        replace(probed, probe=None),
+        probed,
+        keyed,
+        replace(keyed, guarantees=Guarantees(idempotent=True, rejects_late_calls=True)),
+    )
 
     assert [guarantee_of(tool).level for tool in tools] == ["manual", "checked", "checked", "fenced"]
 

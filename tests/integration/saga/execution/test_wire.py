@@ -25,7 +25,7 @@ async def test_a_429_is_retried_no_sooner_than_its_retry_after(saga_env: DemoEnv
 
 async def test_a_call_whose_key_is_in_use_is_retried_and_has_one_effect(runner: SagaRunner) -> None:
     # The first attempt times out while the provider still works on it, so the second finds its key in use.
-    fault = await runner.world.fault("payments.authorize", "slow", nth=1, delay_s=0.8)
+    fault = await runner.world.fault("payments.authorize", "slow", nth=1, delay_s=1.1)
 
     finished = await runner.run(call("hold_money_patiently"), call("hold_stock"))
 

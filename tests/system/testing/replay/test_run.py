@@ -11,6 +11,7 @@ from countermand import SagaState, StepContext, Toolset, Undone
 from countermand.agents.team.packs import Pack
 from countermand.saga import CauseKind
 from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.options import Monitoring
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record, save
 from countermand.testing.replay.check import check
 from order_desk.inventory import Reservation, ReserveStock, reserve_stock
@@ -157,7 +158,9 @@ async def test_a_custom_tool_does_not_run_without_the_option(tmp_path: Path) -> 
 
     tools = Pack(
         SHARED,
-        dataclasses.replace(reserve_stock.declaration, name="reserve_in_our_store", forward=reserve, list_effects=None),
+        dataclasses.replace(
+            reserve_stock.declaration, name="reserve_in_our_store", forward=reserve, monitoring=Monitoring()
+        ),
     )
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
