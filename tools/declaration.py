@@ -4,10 +4,12 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Sized
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime, time
+from decimal import Decimal
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
-from pydantic import BaseModel, RootModel
+from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime, RootModel
 
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
@@ -130,10 +132,21 @@ def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
         schema: JsonObject = arguments[argument] if isinstance(arguments[argument], dict) else {}
         if schema.get("type") in ("array", "object"):
             raise ToolDeclarationError(f"{name}: once_per names {argument!r}, which is not a single value")
+        if argument in tool.args.model_fields and _has_many_spellings(tool.args.model_fields[argument].annotation):
+            raise ToolDeclarationError(
+                f"{name}: once_per names {argument!r}, whose equal values can be written differently, such as 10.5 and "
+                "10.50: use an id, a date, or an integer of minor units"
+            )
         # Only a model's fields are recorded with their defaults.
         if argument not in tool.args.model_fields and schema.get("default") is not None:
             raise ToolDeclarationError(f"{name}: once_per names {argument!r}: remove its default from the JSON schema")
     return names
+
+
+def _has_many_spellings(hint: object) -> bool:
+    """Whether equal values of a type can differ in JSON, by trailing zeros or by their time zones."""
+    kinds = (Decimal, datetime, time, AwareDatetime, FutureDatetime, PastDatetime)
+    return hint in kinds or any(map(_has_many_spellings, get_args(hint)))
 
 
 def _lock_problem(template: str, schema: JsonObject) -> str:

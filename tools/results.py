@@ -98,12 +98,13 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
     """Describe a value that is an error by a common convention, as clients that don't raise return them.
 
     Args:
-        returned: What a function has returned. Text is an error if it starts with "Error", or is such a JSON object.
+        returned: What a function has returned. Text is an error if it starts with "Error" or "Failed", or is such
+            a JSON object.
         arguments: Those of the call. A field that only repeats one is no error.
     """
     match returned:
         case str(text) | {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}] if (
-            text.lstrip().lower().startswith("error") and text not in arguments.values()
+            text.lstrip().lower().startswith(("error", "failed")) and text not in arguments.values()
         ):
             return f"{text!r:.200}"
         case BaseException():

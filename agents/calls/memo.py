@@ -21,6 +21,7 @@ from pydantic import BaseModel, Field, JsonValue
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject, Text
 
@@ -54,6 +55,7 @@ class Entry(BaseModel):
         call_id: The model's id for it, which only connects it with its message.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
+        injected: A digest of each value that the graph has passed to it besides its arguments.
         may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
@@ -74,6 +76,7 @@ class Entry(BaseModel):
     call_id: str | None = None
     shown: str = ""
     values: dict[str, str] = {}
+    injected: dict[str, str] = {}
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
     interrupts: int = 0
@@ -97,6 +100,20 @@ class Entry(BaseModel):
     def differences(self, other: "Entry") -> set[str]:
         """The arguments in which two calls differ."""
         return {name for name, _ in self.values.items() ^ other.values.items()}
+
+    def check_injected(self, injected: dict[str, str]) -> None:
+        """Note what the graph passes to the call.
+
+        Raises:
+            CountermandError: The call has a result or a request for approval, and these are for other values.
+        """
+        changed = sorted(name for name, value in injected.items() if self.injected.get(name, value) != value)
+        if changed and (self.done or self.questions):
+            raise CountermandError(
+                f"{self.tool} was called before with the same arguments, but another {changed[0]!r} from the graph: "
+                "pass that value as an argument, or send new input"
+            )
+        self.injected = injected
 
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""

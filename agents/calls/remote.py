@@ -179,7 +179,11 @@ class RemoteSaga:
 
     async def progress(self) -> Progress | None:
         """Query the saga's progress without taking it over. Returns None if the saga does not exist."""
-        return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
+        progress = await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
+        if progress is None:
+            # A later call may start the saga, and has to do so with the policy and principal that it has by then.
+            self._driven = None
+        return progress
 
     async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
         """Wait for the end of a saga that another run drives.

@@ -4,7 +4,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
@@ -14,6 +14,7 @@ from countermand.agents.calls.caller import AsyncCaller, SyncCaller
 from countermand.agents.calls.step import StepCall, Task, running_tool, show_in_stream
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.calls import is_simulated
@@ -99,16 +100,25 @@ class CallScope:
         """
         options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
         # What a declared tool does is covered by its undo.
-        if self._calling_tool() or any(fnmatchcase(name, read) for each in options for read in each.reads):
+        if self._calling_tool():
             return False
-        if not has_run and any(each.undeclared == "refuse" or each.dry_run for each in options):
-            error = ToolDeclarationError(
+        policy = self.transaction.options.policy or Policy()
+        if not has_run and name in policy.ruled_tools:
+            self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
+        if any(fnmatchcase(name, read) for each in options for read in each.reads):
+            return False
+        is_excluded = policy.tools is not None and name not in policy.tools
+        if not has_run and (is_excluded or any(each.undeclared == "refuse" or each.dry_run for each in options)):
+            self._stop(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
-            self.transaction.fail(error)
-            raise error
         self.transaction.memo.undeclared.add(name)
         return True
+
+    def _stop(self, why: str) -> NoReturn:
+        """Fail the transaction, also if the graph handles the error that this raises."""
+        self.transaction.fail(error := ToolDeclarationError(why))
+        raise error
 
     @contextmanager
     def _calling(self, invocation: Invocation) -> Generator[tuple[StepCall | None, Callable[[Any], object]]]:

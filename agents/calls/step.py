@@ -1,20 +1,23 @@
 """Takes one call of a declared tool through its saga, and gives the caller what the tool would have given it."""
 
 import inspect
+import json
 import re
 import uuid
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import cast
+from typing import Any, cast
 from uuid import UUID
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException
 from langgraph.config import get_stream_writer
 from langgraph.errors import GraphInterrupt
+from langgraph.prebuilt import ToolRuntime
 from langgraph.types import Interrupt
 from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
@@ -27,6 +30,7 @@ from countermand.agents.calls.memo import Position
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.repeats import REPEAT
 from countermand.agents.calls.transaction import Transaction, logger
+from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import INTERRUPTED, CallDetails, CallRequest, DescribedTool, Reply, describe
 from countermand.saga.model.errors import (
     CountermandError,
@@ -42,6 +46,7 @@ from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Effect, JsonObject, StepContext
 from countermand.saga.model.values import load
@@ -58,6 +63,9 @@ _LONGEST_BLOCK = timedelta(hours=1)
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 """Seconds between looks at a pending step."""
+
+_CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
+"""The fields of an agent's state that differ when LangGraph runs a task again."""
 
 running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_tool", default=None)
 """The declared tool whose code is running. Work that it starts in the background may outlive its transaction."""
@@ -111,7 +119,7 @@ class StepCall:
         self._entry = entry = transaction.memo.enter(
             task.position,
             self._tool.name,
-            args,
+            without_defaults(self._tool, args),
             by_model=call_id is not None or task.calls_of(self._tool.name) > 1,
             only_call=task.only_call == self._tool.name,
         )
@@ -132,6 +140,8 @@ class StepCall:
         """Keep the memo's entry up to date, however the wait for ``run`` ends."""
         transaction, entry = self._transaction, self._entry
         try:
+            if not self._is_read:
+                entry.check_injected(_injected(self._invocation))
             if not entry.committed_in:
                 transaction.prepare(self._invocation.tool.definition)
             yield
@@ -464,6 +474,42 @@ def _recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Jso
     if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
         raise PolicyRefused("schema", why)
     return recorded
+
+
+def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
+    """The arguments that differ from their defaults: a call is the same whether it passes a default or omits it."""
+    optional = {name: field for name, field in tool.args.model_fields.items() if not field.is_required()}
+    defaults = {
+        name: to_jsonable_python(field.default, fallback=str, bytes_mode="base64")
+        for name, field in optional.items()
+        if not field.default_factory
+    }
+    return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
+
+
+def _injected(invocation: Invocation) -> dict[str, str]:
+    """A digest of each value that the graph passes to a tool, such as the fields of its state."""
+    values: dict[str, object] = {}
+    for name in invocation.arguments.keys() - invocation.chosen.keys():
+        value: Any = invocation.arguments[name]
+        value = value.state if isinstance(value, ToolRuntime) else value
+        if isinstance(value, Mapping | BaseModel):
+            values |= dict(cast("Any", value))
+        elif not (isinstance(value, str) and value == invocation.call_id):
+            values[name] = value
+    digests: dict[str, str] = {}
+    for name in values.keys() - _CHANGES_IN_A_REPEAT:
+        with suppress(TypeError, ValueError):  # It is no data, but a connection or a store.
+            digests[str(name)] = digest(json.dumps(values[name], sort_keys=True, default=_as_data))[-8:]
+    return digests
+
+
+def _as_data(value: object) -> object:
+    if isinstance(value, AbstractSet):
+        return sorted(map(str, cast("AbstractSet[object]", value)))
+    if isinstance(value, Iterator):
+        raise TypeError("reading it would use it up")
+    return to_jsonable_python(value, bytes_mode="base64")
 
 
 def _edited(invocation: Invocation, edit: Edit) -> Invocation:

@@ -38,7 +38,7 @@ from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
 from countermand.tools.langchain import catalog
@@ -305,11 +305,21 @@ class Transaction:
                 policy=policy,
                 principal=principal,
                 earlier=self.earlier,
+                carried=self._carried(),
                 dry_run=self.options.dry_run,
             )
         self.check_principal(principal)
         self._principal = principal
         return principal
+
+    def _carried(self) -> Carried:
+        """Return what the saga did that this one ``finishes``; nothing if there is none."""
+        if not (stopped := self.memo.finishes):
+            return Carried()
+        return Carried(
+            tools=tuple(entry.tool for entry in self.memo.effects() if entry.committed_in),
+            spent=tuple(expense for expense in self.earlier.spent if expense.key.startswith(f"{stopped}:")),
+        )
 
     def continue_for(self, principal: Principal) -> None:
         """Adopt the principal of a saga that is taken over. The transaction fails if it was given another one."""
@@ -380,6 +390,11 @@ class Transaction:
         if self.memo.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
             report = await self._resumed_saga(cause or (report and report.cause))
             self.state = await self._finished(report)
+        elif self.memo.finishes and report is not None:
+            # The effects of both sagas remain.
+            stopped = (await read_saga(await self.engine.client(), self.memo.finishes)).as_report()
+            both = {"steps": (*stopped.steps, *report.steps), "residuals": (*stopped.residuals, *report.residuals)}
+            self.state = replace(finished, report=report.model_copy(update=both))
         return self.state
 
     async def _finished(self, report: SagaReport | None) -> Finished:

@@ -18,13 +18,14 @@ from countermand.agents.calls.approvals import Questions
 from countermand.agents.calls.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
 from countermand.agents.calls.memo import CALLED, DETACHED, HANDLER, Level, Position
 from countermand.agents.calls.scope import TASK, CallScope
-from countermand.agents.calls.step import Task
+from countermand.agents.calls.step import Task, without_defaults
 from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, undo_to
 from countermand.agents.graphs.model_calls import answer_in, has_effect
 from countermand.agents.models.answers import FINISH_DESCRIPTIONS, finish_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
@@ -304,10 +305,11 @@ class TaskWatcher(GraphCallbackHandler):
             answer = by_id.get(call["id"] or "")
             # The answers that new input brings along are those of earlier sagas.
             if answer and self._unanswered.get(call["id"], self.continues) and has_effect(call["name"]):
+                args: JsonObject = to_jsonable_python(call["args"], fallback=str)
                 self._memo.add_blocked(
                     (*graph.parent, Level(graph.name, step - 1, "blocked")),
                     call["name"],
-                    to_jsonable_python(call["args"], fallback=str),
+                    without_defaults(tool, args) if (tool := catalog.tools().get(call["name"])) else args,
                     call_id=answer.tool_call_id,
                     refusal=masked(f"{call['name']}: {answer.text:.200}"),
                     excused=graph.may_continue,

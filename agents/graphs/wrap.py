@@ -27,7 +27,6 @@ from countermand.agents.calls.langgraph_internals import (
     configured,
     with_inherited,
 )
-from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages
 from countermand.agents.calls.scope import CallScope, task_ids
 from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
@@ -250,7 +249,7 @@ class _Stream:
         settings = config.get("configurable") or {}
         # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
         cache = settings.get(CACHE) or self._graph.cache
-        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction.memo)}
+        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction)}
         metadata = {**(config.get("metadata") or {}), **({MAY_CONTINUE: True} if scope.may_continue else {})}
         return config | {"configurable": settings | added, "metadata": metadata}
 
@@ -331,12 +330,13 @@ def _with_report(result: object, ended: list[Finished]) -> object:
 class CacheWithoutSteps(BaseCache[object]):
     """A graph's cache during one run, which stores nothing for a node that has made a step.
 
-    A cache hit would give a run a booking that was undone, or that belongs to another run.
+    A cache hit would give a run a booking that was undone, or that belongs to another run. Nor does it store
+    anything after an untrusted read: the run with the hit would not know that a third party wrote the value.
     """
 
-    def __init__(self, cache: BaseCache[object], memo: CallMemo) -> None:
+    def __init__(self, cache: BaseCache[object], transaction: Transaction) -> None:
         super().__init__(serde=cache.serde)
-        self._cache, self._memo = cache, memo
+        self._cache, self._memo, self._reads = cache, transaction.memo, transaction.reads
 
     @override
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
@@ -363,7 +363,7 @@ class CacheWithoutSteps(BaseCache[object]):
         await self._cache.aclear(namespaces)
 
     def _without_steps(self, pairs: _Pairs) -> _Pairs:
-        return {key: value for key, value in pairs.items() if not self._made_steps(key[0])}
+        return {key: value for key, value in pairs.items() if not (self._reads.is_tainted or self._made_steps(key[0]))}
 
     def _made_steps(self, namespace: Namespace) -> bool:
         paths = [level.path for entry in self._memo.entries for level in entry.position]

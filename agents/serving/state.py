@@ -39,7 +39,10 @@ _SHORTEST_TEXT = 200
 def check_converses(graph: ChatGraph) -> None:
     """Raise ``CountermandError`` unless a graph takes messages."""
     if "messages" not in {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys():
-        raise CountermandError("to hold a conversation, the graph must have 'messages' as input")
+        raise CountermandError(
+            "to hold a conversation, the graph must have 'messages' as input: run this one in your own server, and "
+            "name its Countermand object in place of the graph, as in app:sagas, for a worker that only undoes"
+        )
 
 
 def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | None:

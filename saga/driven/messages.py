@@ -16,7 +16,7 @@ from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import ModelBudgets, Usage
 from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import Carried, SessionState
 
 AnyObject = RootModel[JsonObject]
 
@@ -99,6 +99,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
+        carried: What the saga did whose run this one finishes.
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
@@ -109,6 +110,7 @@ class OpenTransaction(Frozen):
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
+    carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.tools)
     options: SagaOptions = SagaOptions()
     dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0

@@ -73,6 +73,7 @@ class ApplicationSaga:
         self._start = start
         self._saga = Executor(start.options, principal=start.principal, session=start.session)
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
+        self._guard.spending.carried = start.carried
         self._dry_run = DryRun() if start.dry_run else None
         self._guard = self._guard.for_dry_run() if start.dry_run else self._guard
         self._models = ModelLog(self._guard, start.agent)

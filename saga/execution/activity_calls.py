@@ -144,7 +144,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-def _undo_input(step: Step, attempt: int) -> UndoInput:
+def _undo_input(step: Step, attempt: int, *, spent: bool) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
     second_check = step.first_undo is not None
@@ -156,24 +156,25 @@ def _undo_input(step: Step, attempt: int) -> UndoInput:
     return UndoInput(
         tool=given.tool,
         call=step.call.model_copy(update={"key": step.undo_key, "undo_reference": reference, "attempt": attempt}),
-        args=given.args,
+        args=given.args | {"spent": True} if spent else given.args,
         result=given.result,
         left_out=given.left_out,
         second_check=second_check,
     )
 
 
-async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
+async def call_undo(step: Step, *, attempt: int | None = None, spent: bool = False) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
+        spent: For a reservation against a daily limit: whether it has to stay counted.
     """
     undo = partial(
         workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
-        _undo_input(step, attempt or 1),
+        _undo_input(step, attempt or 1, spent=spent),
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",

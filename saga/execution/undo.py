@@ -12,7 +12,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.execution.activity_calls import call_probe, call_undo
 from countermand.saga.execution.ledger import Ledger, count_undo
 from countermand.saga.execution.step import Healing, Step
-from countermand.saga.model.activity_inputs import UndoOutput
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT, UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, Residual, SagaState
@@ -42,7 +42,7 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
     try:
         await _lock_again(ledger, step, heal_for if healing else timedelta())
         await _find_result(step)
-        undone = await call_undo(step, attempt=attempt)
+        undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger))
     except ToolBusy as busy:
         # After it has given way in a deadlock, there is time left for another attempt.
         is_over = (step.healing is None or step.healing.is_over) if healing else not heal_for
@@ -53,6 +53,18 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
     else:
         _record_answer(step, undone)
     _finish_attempt(ledger, step, actor)
+
+
+def _is_spent(step: Step, ledger: Ledger) -> bool:
+    """Whether a step is a reservation against a daily limit, and a later purchase has outlasted its rollback.
+
+    A history does not say which purchases a reservation covers, so each earlier one stays.
+    """
+    return step.tool.name == RESERVE_LIMIT and any(
+        other.no > step.no and other.tool.price and other.may_be_in_effect
+        for other in ledger.steps
+        if ledger.failure is not None or other.compensation is not Compensation.NONE
+    )
 
 
 async def _next_attempt(ledger: Ledger, step: Step, *, healing: bool) -> int | None:

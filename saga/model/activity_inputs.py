@@ -39,6 +39,9 @@ Evidence = Literal["returned", "verified", "doubtful"]
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
 
+RESERVE_LIMIT = "reserve_limit"
+"""The tool of the step that counts a purchase against its tenant's daily limit."""
+
 RUN_PLAN_SCRIPT, CONTINUE_SCRIPT, CHECK_ARGUMENTS = "run_plan_script", "continue_script", "check_script_arguments"
 
 MAX_CALLS = 50

@@ -14,6 +14,7 @@ from temporalio.client import Client, WorkflowHandle
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
 from countermand.saga.model.options import Guarantees
@@ -234,11 +235,12 @@ def _workflow_id(tenant: str, day: date) -> str:
 
 
 class ReserveLimit(Frozen):
-    """Count a purchase against its tenant's limit for a day (UTC)."""
+    """Count a purchase against its tenant's limit for a day (UTC). The undo gets ``spent`` if the purchase remains."""
 
     day: date
     price: Money
     limit: Limit
+    spent: bool = Field(default=False, exclude_if=not_)
 
 
 class LimitReserved(Frozen):
@@ -248,7 +250,9 @@ class LimitReserved(Frozen):
 
 
 async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> Undone:
-    """Release the reservation."""
+    """Release the reservation, unless its money may be spent."""
+    if args.spent:
+        return Undone(effective=False, detail="a purchase may remain, so it still counts against the limit")
     start = LimitsInput(tenant=call.principal.tenant, day=args.day)
     released = await release(activity.client(), start, call.step_key, task_queue=activity.info().task_queue)
     return Undone(effective=released is not None and released.place is ReservationState.HELD)
@@ -256,7 +260,7 @@ async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitRes
 
 async def _find_reservation(call: StepContext, args: ReserveLimit) -> Probed[LimitReserved]:
     reservation = await find_reservation(activity.client(), call.principal.tenant, args.day, call.step_key)
-    if reservation is None or reservation.place is not ReservationState.HELD:
+    if args.spent or reservation is None or reservation.place is not ReservationState.HELD:
         return Probed(ProbeAnswer.NOT_LANDED)
     return Probed(ProbeAnswer.LANDED, LimitReserved(price=args.price))
 
@@ -271,7 +275,7 @@ async def _reserve(call: StepContext, args: ReserveLimit) -> LimitReserved:
 
 
 reserve_limit = Tool(
-    name="reserve_limit",
+    name=RESERVE_LIMIT,
     description="Count a purchase against its tenant's limit of the day.",
     effect=Effect.COMPENSABLE,
     args=ReserveLimit,

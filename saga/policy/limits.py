@@ -44,6 +44,13 @@ def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
     return [expense for by_tool in purchases.values() for expense in max(by_tool.values(), key=_total)]
 
 
+class Carried(Frozen):
+    """What a run did before it was stopped past its pivot. It counts against the limits of the saga of its rest."""
+
+    tools: tuple[str, ...] = ()
+    spent: tuple[Expense, ...] = ()
+
+
 class Spending:
     """The calls of one saga, as limits count them: from their registration until they are refused or undone.
 
@@ -53,7 +60,7 @@ class Spending:
     """
 
     def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
-        self._limits, self.earlier = limits, earlier
+        self._limits, self.earlier, self.carried = limits, earlier, Carried()
         self._expenses: dict[Step, Expense | None] = {}
 
     def add(self, call: Call, step: Step) -> None:
@@ -86,13 +93,16 @@ class Spending:
             raise PolicyRefused("price", f'a limit applies, but {tool.name} has no cost: declare a Cost, or "free"')
         expense = _expense(call, call.price) if call.price else None
         for agent, limit in self._tool_limits(call):
-            steps = self.steps(call.tool.name, agent)
-            if limit.count is not None and len(steps) >= limit.count:
+            steps, before = (
+                self.steps(tool.name, agent),
+                [each for each in self.carried.spent if each.tool == tool.name],
+            )
+            if limit.count is not None and len(steps) + self.carried.tools.count(tool.name) >= limit.count:
                 raise too_many_calls(call.tool.name, limit.count)
             if expense is not None:
-                _check_purchase("tool", Limit(money=limit.money), self.expenses(steps), expense)
+                _check_purchase("tool", Limit(money=limit.money), [*before, *self.expenses(steps)], expense)
         if expense is not None:
-            _check_purchase("saga", self._limits.saga, self.expenses(), expense)
+            _check_purchase("saga", self._limits.saga, [*self.carried.spent, *self.expenses()], expense)
             _check_purchase("session", self._limits.session, [*self.earlier, *self.expenses()], expense)
 
     def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:

@@ -61,8 +61,10 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
     if "config" in names and isinstance(tool, StructuredTool) and "RunnableConfig" not in str(hints.get("config")):
         raise ToolDeclarationError(f"tool {tool.name!r}: LangChain reserves the argument name 'config': rename it")
+    # An ``args_schema`` of the tool's own may leave out what the model is not meant to pass.
+    taken = {*names, *inspect.signature(code_of(tool)).parameters}
     parameters = StepParameters(
-        frozenset(filter(is_key, names)), frozenset(name for name in names if hints.get(name) is StepContext)
+        frozenset(filter(is_key, taken)), frozenset(name for name in taken if hints.get(name) is StepContext)
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))

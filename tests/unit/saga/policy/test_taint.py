@@ -3,7 +3,6 @@ from dataclasses import replace
 import pytest
 
 from countermand import Policy, Trust
-from countermand.saga.model.options import Trust
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import MAX_KEPT, passages_of, said_by_user
 from countermand.tools import JsonObject, ToolDeclarationError

@@ -1,0 +1,147 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""What a call consists of besides the model's arguments: its key, its defaults, and the state that it reads."""
+
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from langchain.agents import AgentState, create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelCallLimitMiddleware
+from langchain.tools import ToolRuntime
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import Command
+from pydantic import BaseModel
+
+from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
+from countermand.tools import ToolDeclarationError
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+
+APPROVE = {"decisions": [{"type": "approve"}]}
+LAMP: Any = {**GO, "cart": "lamp"}
+
+
+class Shop(AgentState[None]):
+    cart: str
+
+
+def checkout_at(desk: Desk, **options: Any) -> Any:
+    @compensable(undo=desk.cancel, **options)
+    @tool
+    def checkout(runtime: ToolRuntime) -> dict[str, int]:
+        """Order the cart."""
+        return desk.reserve(runtime.state["cart"])
+
+    return checkout
+
+
+def test_a_result_is_not_reused_for_another_state(sagas: Countermand, desk: Desk) -> None:
+    tools = [checkout_at(desk), Desk(approval="always").book]
+    model = Scripted(script=["checkout:", "book:receipt"])
+    agent: Any = sagas.wrap(create_agent(model, tools, state_schema=Shop, checkpointer=InMemorySaver()))
+    agent.invoke(LAMP, THREAD)
+    edited = agent.update_state([*agent.get_state_history(THREAD)][-2].config, {"cart": "sofa"})
+
+    with pytest.raises(CountermandError, match="another 'cart'"):
+        agent.invoke(None, edited)
+
+    assert (desk.made, desk.booked) == (["lamp"], [])
+
+
+def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Desk) -> None:
+    def ask_model(state: Shop) -> dict[str, object]:
+        return {"messages": [Scripted(script=["checkout:"]).invoke(state["messages"])]}
+
+    builder: Any = StateGraph(Shop)
+    builder.add_sequence([ask_model, ToolNode([checkout_at(desk, approval="always")])]).add_edge(START, "ask_model")
+    graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()))
+    graph.invoke(LAMP, THREAD)
+
+    with pytest.raises(CountermandError, match="another 'cart'"):
+        graph.invoke(Command(resume=APPROVE, update={"cart": "yacht"}), THREAD)
+
+    assert desk.made == []
+
+
+def test_an_approval_holds_for_the_same_state(sagas: Countermand, desk: Desk) -> None:
+    # This middleware has a counter that no checkpoint keeps.
+    options: Any = {"middleware": [ModelCallLimitMiddleware(run_limit=9)], "checkpointer": InMemorySaver()}
+    tools = [checkout_at(desk, approval="always")]
+    agent: Any = sagas.wrap(create_agent(Scripted(script=["checkout:"]), tools, state_schema=Shop, **options))
+    agent.invoke(LAMP, THREAD)
+
+    agent.invoke(Command(resume=APPROVE), THREAD)
+
+    assert desk.booked == ["lamp"]
+
+
+def test_a_key_that_the_schema_leaves_out_is_filled(sagas: Countermand) -> None:
+    meetings: dict[str, str] = {}
+
+    class Meeting(BaseModel):
+        what: str
+
+    def cancel(key: str) -> None:
+        meetings.pop(key, None)
+
+    @compensable(undo=cancel)
+    @tool(args_schema=Meeting)
+    def schedule(what: str, idempotency_key: str = "") -> None:
+        """Schedule a meeting."""
+        meetings[idempotency_key] = what
+
+    with pytest.raises(LookupError):
+        sagas.wrap(create_agent(Scripted(script=["schedule:lunch", "!"]), [schedule])).invoke(GO)
+
+    assert (meetings, [*schedule.args]) == ({}, ["what"])
+
+
+MEETINGS: list[str] = []
+
+
+def cancel_meeting(result: str) -> None:
+    MEETINGS.remove(result)
+
+
+@compensable(undo=cancel_meeting, alternatives=["what"])
+def schedule_in_zone(what: str, zone: str = "UTC") -> str:
+    MEETINGS.append(f"{what} {zone}")
+    return MEETINGS[-1]
+
+
+def test_an_omitted_default_is_no_difference_from_a_rejected_call(sagas: Countermand) -> None:
+    model = Scripted(script=["schedule_in_zone:lunch", "schedule_in_zone:dinner"])
+    review: Any = HumanInTheLoopMiddleware({"schedule_in_zone": True})
+    agent: Any = sagas.wrap(create_agent(model, [schedule_in_zone], middleware=[review], checkpointer=InMemorySaver()))
+    agent.invoke(GO, THREAD)
+    agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+
+    agent.invoke(Command(resume=APPROVE), THREAD)
+
+    assert MEETINGS == ["dinner UTC"]
+
+
+def test_text_that_reports_a_failure_is_no_success(sagas: Countermand) -> None:
+    @irreversible(approval="never")
+    def send_by_gmail() -> str:
+        return "Failed to send email: 403"
+
+    with pytest.raises(SagaRolledBack) as stopped, sagas.transaction():
+        send_by_gmail()
+
+    assert stopped.value.report.state is SagaState.NEEDS_ATTENTION
+
+
+@pytest.mark.parametrize("kind", [Decimal, datetime | None])
+def test_once_per_takes_no_value_with_several_spellings(kind: object) -> None:
+    def refund(value: object) -> None:
+        pass
+
+    refund.__annotations__["value"] = kind
+
+    with pytest.raises(ToolDeclarationError, match="once_per names 'value', whose equal values"):
+        irreversible(once_per=["value"])(refund)
