@@ -220,7 +220,8 @@ async def _replay_bundle(
     with ExitStack() as stack:
         stack.enter_context(_placeholder_keys(() if record else {call.provider for call in then.runs.model_calls}))
         sagas, loaded = application_of(graph, served=then.served)
-        loaded = loaded.copy({"store": InMemoryStore()}) if loaded.store and not record else loaded
+        # Also for a graph without a store: LangGraph's server supplies one.
+        loaded = loaded if record and loaded.store else loaded.copy({"store": InMemoryStore()})
         stack.enter_context(player.stand_ins)
         stack.enter_context(nullcontext() if record else answers.answering())
         principal = None if then.principal == ANONYMOUS else then.principal

@@ -16,7 +16,9 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from temporalio.client import Client
 
@@ -157,6 +159,22 @@ async def test_a_replay_calls_no_model_no_tool_and_no_undo(sagas: Countermand, s
     assert shop.log == []
     assert "hello:there" in path.read_text()
     assert [secret for secret in (KEY, "letmein") if secret in path.read_text()] == []
+
+
+async def test_a_replay_supplies_a_store_as_langgraphs_server_does(sagas: Countermand, shop: Shop) -> None:
+    (book,) = (each for each in shop.tools() if each.name == "book")
+
+    def remember_and_book(_state: object) -> None:
+        get_store().put(("users",), "ada", {"likes": "flights"})
+        book.invoke({"what": "flight"})
+
+    graph = graph_of(sagas, remember_and_book)
+    path = await recorded(sagas, graph.copy({"store": InMemoryStore()}), "go")
+    shop.log.clear()
+
+    replay_bundle(graph, path)
+
+    assert shop.log == []
 
 
 async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand, shop: Shop) -> None:
