@@ -55,7 +55,7 @@ class Entry(BaseModel):
         call_id: The model's id for it, which only connects it with its message.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
-        injected: A digest of each value that the graph has passed to it besides its arguments.
+        state: A digest of each field of the graph's state that its tool has got.
         may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
@@ -76,7 +76,7 @@ class Entry(BaseModel):
     call_id: str | None = None
     shown: str = ""
     values: dict[str, str] = {}
-    injected: dict[str, str] = {}
+    state: dict[str, str] = {}
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
     interrupts: int = 0
@@ -101,19 +101,19 @@ class Entry(BaseModel):
         """The arguments in which two calls differ."""
         return {name for name, _ in self.values.items() ^ other.values.items()}
 
-    def check_injected(self, injected: dict[str, str]) -> None:
-        """Note what the graph passes to the call.
+    def check_state(self, state: dict[str, str]) -> None:
+        """Note the digests of the state that the call reads. A field that no checkpoint keeps may be missing.
 
         Raises:
-            CountermandError: The call has a result or a request for approval, and these are for other values.
+            CountermandError: The call has a result or a request for approval, and that was for another state.
         """
-        changed = sorted(name for name, value in injected.items() if self.injected.get(name, value) != value)
+        changed = sorted(name for name, value in state.items() if self.state.get(name, value) != value)
         if changed and (self.done or self.questions):
             raise CountermandError(
-                f"{self.tool} was called before with the same arguments, but another {changed[0]!r} from the graph: "
-                "pass that value as an argument, or send new input"
+                f"{self.tool} was called before with the same arguments, but another {changed[0]!r} in the graph's "
+                "state: pass that value as an argument, or send new input"
             )
-        self.injected = injected
+        self.state = state
 
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""

@@ -10,16 +10,17 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, cast
+from typing import Any, cast, get_args
 from uuid import UUID
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException
 from langgraph.config import get_stream_writer
 from langgraph.errors import GraphInterrupt
-from langgraph.prebuilt import ToolRuntime
+from langgraph.prebuilt import InjectedState, ToolRuntime
 from langgraph.types import Interrupt
 from pydantic import BaseModel, RootModel
+from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.approvals import Answer, Edit, Questions
@@ -55,7 +56,7 @@ from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.results import ExternalResult, as_plain
-from countermand.tools.langchain.saga_tool import Definition, Invocation, is_async, message_in, parse, text_of
+from countermand.tools.langchain.saga_tool import Definition, Invocation, code_of, is_async, message_in, parse, text_of
 from countermand.tools.results import is_refusal
 
 _LONGEST_BLOCK = timedelta(hours=1)
@@ -141,7 +142,7 @@ class StepCall:
         transaction, entry = self._transaction, self._entry
         try:
             if not self._is_read:
-                entry.check_injected(_injected(self._invocation))
+                entry.check_state(_state_read_by(self._invocation))
             if not entry.committed_in:
                 transaction.prepare(self._invocation.tool.definition)
             yield
@@ -487,19 +488,22 @@ def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 
-def _injected(invocation: Invocation) -> dict[str, str]:
-    """A digest of each value that the graph passes to a tool, such as the fields of its state."""
+def _state_read_by(invocation: Invocation) -> dict[str, str]:
+    """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
     values: dict[str, object] = {}
-    for name in invocation.arguments.keys() - invocation.chosen.keys():
-        value: Any = invocation.arguments[name]
-        value = value.state if isinstance(value, ToolRuntime) else value
-        if isinstance(value, Mapping | BaseModel):
-            values |= dict(cast("Any", value))
-        elif not (isinstance(value, str) and value == invocation.call_id):
-            values[name] = value
+    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
+    fields: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
+    for name, value in invocation.arguments.items():
+        annotated = get_args(parameters[name].annotation) if name in parameters else ()
+        for mark in (*annotated, *(fields[name].metadata if name in fields else ()), value):
+            state: Any = cast("Any", mark).state if isinstance(mark, ToolRuntime) else value
+            if isinstance(mark, InjectedState) and mark.field:
+                values[mark.field] = value
+            elif mark is InjectedState or isinstance(mark, InjectedState | ToolRuntime):
+                values |= cast("Any", state) if isinstance(state, Mapping) else getattr(state, "__dict__", {})
     digests: dict[str, str] = {}
     for name in values.keys() - _CHANGES_IN_A_REPEAT:
-        with suppress(TypeError, ValueError):  # It is no data, but a connection or a store.
+        with suppress(TypeError, ValueError, RuntimeError):  # It is no data, but a connection or the like.
             digests[str(name)] = digest(json.dumps(values[name], sort_keys=True, default=_as_data))[-8:]
     return digests
 

@@ -99,7 +99,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
-        carried: What the saga did whose run this one finishes.
+        carried: If it continues a run that has stopped past its pivot, the calls of that run so far.
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
     """

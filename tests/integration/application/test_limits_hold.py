@@ -3,7 +3,7 @@
 """Limits, approvals and taint hold on every path of a run. Each case once got past them."""
 
 import uuid
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent
@@ -170,10 +170,14 @@ def test_untrusted_text_does_not_reach_another_thread_through_the_cache(sagas: C
     def read(_state: object) -> dict[str, object]:
         return {"messages": [("ai", read_invoice())]}
 
+    def same_key(_state: object) -> str:
+        return "invoice"
+
     def pay(state: MessagesState) -> None:
         desk.book(state["messages"][-1].text)
 
-    builder: Any = StateGraph(MessagesState).add_node("read", read, cache_policy=CachePolicy(key_func=lambda _: ""))
+    builder = cast("Any", StateGraph(MessagesState))
+    builder.add_node("read", read, cache_policy=CachePolicy(key_func=same_key))
     builder.add_node("pay", pay).add_edge(START, "read").add_edge("read", "pay")
     graph = sagas.wrap(builder.compile(cache=InMemoryCache(), checkpointer=InMemorySaver()))
 

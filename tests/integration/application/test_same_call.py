@@ -4,7 +4,7 @@
 
 from datetime import datetime
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from langchain.agents import AgentState, create_agent
@@ -13,7 +13,7 @@ from langchain.tools import ToolRuntime
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import InjectedState, ToolNode
 from langgraph.types import Command
 from pydantic import BaseModel
 
@@ -32,7 +32,7 @@ class Shop(AgentState[None]):
 def checkout_at(desk: Desk, **options: Any) -> Any:
     @compensable(undo=desk.cancel, **options)
     @tool
-    def checkout(runtime: ToolRuntime) -> dict[str, int]:
+    def checkout(runtime: ToolRuntime[None, Shop]) -> dict[str, int]:
         """Order the cart."""
         return desk.reserve(runtime.state["cart"])
 
@@ -52,12 +52,23 @@ def test_a_result_is_not_reused_for_another_state(sagas: Countermand, desk: Desk
     assert (desk.made, desk.booked) == (["lamp"], [])
 
 
-def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Desk) -> None:
+@pytest.mark.parametrize("through", ["runtime", "state", "field"])
+def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Desk, through: str) -> None:
+    def whole(state: Annotated[dict[str, Any], InjectedState]) -> dict[str, int]:
+        return desk.reserve(state["cart"])
+
+    def part(cart: Annotated[str, InjectedState("cart")]) -> dict[str, int]:
+        return desk.reserve(cart)
+
+    checkout = checkout_at(desk, approval="always")
+    if function := {"state": whole, "field": part}.get(through):
+        checkout = compensable(undo=desk.cancel, approval="always")(tool("checkout", description="Order.")(function))
+
     def ask_model(state: Shop) -> dict[str, object]:
         return {"messages": [Scripted(script=["checkout:"]).invoke(state["messages"])]}
 
     builder: Any = StateGraph(Shop)
-    builder.add_sequence([ask_model, ToolNode([checkout_at(desk, approval="always")])]).add_edge(START, "ask_model")
+    builder.add_sequence([ask_model, ToolNode([checkout])]).add_edge(START, "ask_model")
     graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()))
     graph.invoke(LAMP, THREAD)
 
@@ -75,6 +86,17 @@ def test_an_approval_holds_for_the_same_state(sagas: Countermand, desk: Desk) ->
     agent.invoke(LAMP, THREAD)
 
     agent.invoke(Command(resume=APPROVE), THREAD)
+
+    assert desk.booked == ["lamp"]
+
+
+def test_a_state_may_hold_what_is_not_data(sagas: Countermand, desk: Desk) -> None:
+    class Connected(Shop):
+        connection: Any
+
+    agent: Any = sagas.wrap(create_agent(Scripted(script=["checkout:"]), [checkout_at(desk)], state_schema=Connected))
+
+    agent.invoke({**LAMP, "connection": object()})
 
     assert desk.booked == ["lamp"]
 

@@ -164,9 +164,9 @@ async def test_a_replay_calls_no_model_no_tool_and_no_undo(sagas: Countermand, s
 async def test_a_replay_supplies_a_store_as_langgraphs_server_does(sagas: Countermand, shop: Shop) -> None:
     (book,) = (each for each in shop.tools() if each.name == "book")
 
-    async def remember_and_book(_state: object) -> None:
+    def remember_and_book(_state: object) -> None:
         get_store().put(("users",), "ada", {"likes": "flights"})
-        await book.ainvoke({"what": "flight"})
+        book.invoke({"item": "flight"})
 
     graph = graph_of(sagas, remember_and_book)
     path = await recorded(sagas, graph.copy({"store": InMemoryStore()}), "go")
