@@ -159,21 +159,27 @@ class CallMemo:
 
     @property
     def paused(self) -> list[str]:
-        """The runs that wait to be resumed."""
+        """The graph runs that are paused and wait to be resumed."""
         return self._runs.paused
 
     @property
     def resumed_by(self) -> list[str]:
-        """The digests of the idempotency keys with which its runs were resumed."""
+        """The digests of the idempotency keys with which the transaction's runs were resumed."""
         return self._runs.resumed_by
 
     @property
     def finishes(self) -> str:
-        """The saga that has stopped after its pivot, if this one takes its run to the end."""
+        """The id of the saga that stopped after its pivot and whose run this transaction completes; empty if none."""
         return self._runs.finishes
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
-        """Continue from the notes of an open saga, or of one that has committed, or that this one ``finishes``."""
+        """Restore the memo from the notes that a saga has kept.
+
+        Args:
+            progress: The saga's notes, and which of its calls are done or undone.
+            committed_in: The saga's id, if it has committed and its run is replayed. Only successful calls are loaded.
+            finishes: The saga's id, if it stopped after its pivot and this transaction completes its run.
+        """
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
         self.decision = Decision.model_validate(notes.pop("decision", {}))
@@ -192,7 +198,7 @@ class CallMemo:
             self.decision, self._runs.replays = Decision(), True
 
     def offer(self, progress: Progress, saga_id: str) -> None:
-        """Let calls claim the results of a saga that another branch of the thread has committed."""
+        """Add the effects of a saga that another branch of the thread committed, so that equal calls reuse them."""
         known = {entry.identity for entry in self.entries}
         for entry in self.of(progress).effects():
             if entry.identity not in known and not entry.committed_in:
@@ -200,14 +206,17 @@ class CallMemo:
 
     @classmethod
     def of(cls, progress: Progress) -> Self:
-        """The memo of a saga that another transaction drives, or has driven."""
+        """Build a memo from the notes of a saga that another transaction drives, or has driven."""
         memo = cls()
         memo.load(progress)
         return memo
 
     @contextmanager
     def sending(self) -> Generator[Notes]:
-        """Yield the changes for one request to carry, and count them as known once that request has succeeded."""
+        """Yield the unacknowledged changes to the notes, for one request to send to the saga.
+
+        The changes count as acknowledged if the block ends without an error. Otherwise the next request includes them.
+        """
         with self._lock:
             self._requests += 1
             number = self._requests
@@ -236,7 +245,7 @@ class CallMemo:
         return changes
 
     def task_started(self, position: Position, *, retried: bool = False) -> None:
-        """Release the calls that the graph has forgotten, if this task has run before."""
+        """Record that a task starts. If it has run before, release its calls and those of later supersteps."""
         parent, task = position[:-1], position[-1]
         with self._lock:
             self._failed_tasks.discard(position)
@@ -255,12 +264,15 @@ class CallMemo:
             self._failed_tasks.add(position)
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
-        """Count the calls of a failed graph as released, until the graph is run again."""
+        """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
         with self._lock:
             (self._failed.add if failed else self._failed.discard)((parent, graph))
 
     def stopped_by_error(self, graph: str, step: int) -> None:
-        """Keep the calls of the tasks through which an error has left the run: a resumed run continues within these."""
+        """Clear the failure marks of the tasks through which an error propagated out of the run at ``step``.
+
+        A resumed run continues inside these tasks, so their calls must not count as released.
+        """
         with self._lock:
             failed = self._failed_tasks
             last = (task for task in failed if task[0][:2] == (graph, step))
@@ -269,7 +281,10 @@ class CallMemo:
             self._failed = {(parent, name) for parent, name in self._failed if parent not in left}
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
-        """Follow ``update_state`` and forks, which renumber the supersteps ``after`` a checkpoint."""
+        """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
+
+        This keeps positions valid when ``update_state`` or a fork renumbers the supersteps after a checkpoint.
+        """
         with self._lock:
             before = self._runs.shifts.get(f"{graph}:{after}", 0)
             self._runs.shifts[f"{graph}:{after}"] = by
@@ -281,14 +296,16 @@ class CallMemo:
     def enter(
         self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
     ) -> Entry:
-        """Return the entry for a call: that of the call which it repeats, or else a new one.
+        """Register a call and return its entry. A call that repeats an earlier one gets the earlier call's entry.
 
         Args:
-            position: Of its task.
+            position: The position of the task that makes the call.
             tool: The tool's name.
-            args: Its arguments; None if they are invalid.
-            by_model: Whether a model made it. The calls of one message are parallel, so none is another's second try.
-            only_call: Whether its task exists for this one call, so that a second one is a middleware's retry.
+            args: The call's arguments; None if they are invalid.
+            by_model: Whether a model made the call. The calls of one model message are parallel, so none of them counts
+                as a retry of another.
+            only_call: Whether the task exists only to make this call. If so, an equal call from the same task is a
+                middleware's retry, and gets the same entry.
         """
         with self._lock:
             fingerprint = _fingerprint(args)
@@ -306,7 +323,7 @@ class CallMemo:
             return self._add(position, tool, args, by_model=by_model)
 
     def abandon_after(self, graph: str, step: int) -> None:
-        """Release the calls of the tasks that new input has dropped."""
+        """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""
         with self._lock:
             for entry in self._within((), graph):
                 entry.released |= entry.position[0].step > step
@@ -314,7 +331,7 @@ class CallMemo:
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
     ) -> None:
-        """Record as refused a model's call that was answered without reaching its tool, as by a middleware."""
+        """Record a refusal for a model's call that never reached its tool, as when a middleware answers the call."""
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
             if self._runs.replays or any(entry.call_id == call_id for entry in made):
@@ -337,7 +354,10 @@ class CallMemo:
             return [entry for entry in _without_alternative(self.entries) if not entry.excused]
 
     def why_unsettled(self, refused: Entry) -> str:
-        """Return a call's refusal, with the ``alternatives`` by which a later call would have replaced it."""
+        """Return the error message for a call that is still refused.
+
+        If a later call could have replaced the refused one, the message suggests the ``alternatives`` to declare.
+        """
         text = refused.refusal or f"{refused.tool} was interrupted, and the run has ended without it"
         later = [entry for entry in self.effects() if refused.identity in entry.after]
         if not later:
@@ -346,18 +366,21 @@ class CallMemo:
         return f"{text} (if a later call of {refused.tool} may replace it, declare alternatives={differing})"
 
     def refusals(self) -> list[str]:
-        """Why calls were refused that never succeeded with the same arguments."""
+        """Return the refusal messages of the calls that were refused and not tried again."""
         return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
 
     def is_midway(self) -> bool:
-        """Whether a call is still running, or a graph that has had an effect. A background job may be either."""
+        """Return True if a call is still running, or if a graph that has had an effect is still running.
+
+        Either can happen when a run leaves a background job behind.
+        """
         calls = (entry for graph in self.running_graphs.copy() for entry in self._within(*graph))
         return any(entry.running for entry in self.entries) or any(
             entry.done and not entry.superseded for entry in calls
         )
 
     def objections(self) -> tuple[object, ...]:
-        """Everything that prevents a commit, in a form that can be compared."""
+        """Return a snapshot of everything that could prevent a commit, for comparison with another snapshot."""
         with self._lock:
             refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
             return (
@@ -368,15 +391,12 @@ class CallMemo:
             )
 
     def forgotten(self) -> list[Entry]:
-        """The effects that the graph no longer knows."""
+        """Return the effects whose calls were released and not repeated, so that the graph has no record of them."""
         with self._lock:
             return [entry for entry in self.effects() if self._is_loose(entry)]
 
     def why_misjudged(self) -> str:
-        """Return why the graph is wrong about what is in effect, or an empty string if it is right.
-
-        It is wrong if it has forgotten a call or an undo.
-        """
+        """Return a message if the graph has lost track of an effect or of an undo, and otherwise an empty string."""
         with self._lock:
             if forgotten := self.forgotten():
                 return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
@@ -386,14 +406,17 @@ class CallMemo:
             return ""
 
     def around(self, undo: Entry) -> tuple[set[str], set[str]]:
-        """Return the identities of the effects before an ``undo_to``, and of the calls that are parallel to it."""
+        """Return two sets of call identities: the effects before an ``undo_to`` call, and the calls parallel to it."""
         with self._lock:
             known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
             beside = {each.identity for each in known if each.running or _are_parallel(each.position, undo.position)}
             return {each.identity for each in self.effects() if not self._is_loose(each)} - beside, beside
 
     def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
-        """Count calls as undone. A run that has gone back before all its effects starts over, without its refusals."""
+        """Record that the ``undo_to`` call ``undo`` has undone the calls with these identities.
+
+        If the graph knows of no remaining effect, the run starts over: its earlier refusals no longer count.
+        """
         with self._lock:
             for entry in self.entries:
                 entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
@@ -435,7 +458,11 @@ class CallMemo:
 
 
 def _without_alternative(entries: list[Entry]) -> list[Entry]:
-    """Match each refused call with the most similar later success, which replaces one series of refusals at most."""
+    """Return the refused calls that no later call has replaced.
+
+    Each refusal is matched with the most similar later call that succeeded or is running. One such call can replace
+    several refusals only if each of them followed the previous ones.
+    """
     successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
     successes = [entry for entry in successes if not entry.undone_by]
     replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
@@ -473,13 +500,13 @@ def _is_within(position: Position, parent: Position, graph: str) -> bool:
 
 
 def _are_parallel(one: Position, other: Position) -> bool:
-    """Whether two tasks, or tasks around them, belong to the same superstep."""
+    """Return True if two tasks, or their enclosing tasks, are different tasks of the same superstep."""
     apart = next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
     return apart is not None and apart[0][:2] == apart[1][:2] and not apart[1].path.startswith(HANDLER)
 
 
 def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
-    """Whether a call can be a reaction to another one, and is not parallel to it."""
+    """Return True if ``later`` ran after ``earlier``, not in parallel, and so can be a reaction to its outcome."""
     for level, other in zip(later.position, earlier.position, strict=False):
         if level.graph != other.graph:
             # Another run, such as one of a batch, has not seen the refusal.

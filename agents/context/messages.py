@@ -73,7 +73,7 @@ def as_notice(message: MessageT, notice: Notice) -> MessageT:
 
 
 def is_notice(message: BaseMessage, notice: Notice) -> bool:
-    """Whether a message is marked as this notice."""
+    """Return True if a message is marked as a notice of the given kind."""
     return message.additional_kwargs.get(_NOTICE) == notice
 
 
@@ -121,9 +121,9 @@ def call_ids(messages: Sequence[BaseMessage]) -> set[str]:
 
 
 def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
-    """A conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
+    """Return a conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
 
-    A rollback is reported in an AI message, which may follow another one; and a user may send blanks.
+    Consecutive AI messages, such as a reply and a rollback report, are merged. Blank messages get a placeholder text.
     """
     joined: list[AnyMessage] = []
     for message in messages:
@@ -166,7 +166,7 @@ def _truncated_json(result: BaseModel) -> str:
 
 
 def cut_text(text: str, longest: int) -> str:
-    """The beginning of a long text, with a note that it was cut."""
+    """Truncate a text to ``longest`` characters and append its original length. A shorter text is unchanged."""
     return f"{text[:longest]} ... (cut: it had {len(text):,} characters)" if len(text) > longest else text
 
 
@@ -195,12 +195,15 @@ Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not compac
 
 
 def instruction_messages(team: Team) -> list[AnyMessage]:
-    """The instructions of all agents, which the context begins with."""
+    """Return one system message with each agent's instructions. A session's context begins with these messages."""
     return [SystemMessage(agent.instructions) for agent in team.agents]
 
 
 def with_instruction_digests(team: Team) -> Team:
-    """The team with digests in place of its instructions; a session's turns read the texts from its context."""
+    """Return a copy of the team in which each agent's instructions are replaced by their digest.
+
+    A turn looks the full text up in the session's context, with ``find_instructions``.
+    """
     agents = [agent.model_copy(update={"instructions": digest(agent.instructions)}) for agent in team.agents]
     return team.model_copy(update={"agents": tuple(agents)})
 
@@ -212,7 +215,7 @@ def find_instructions(agent: Agent, context: Sequence[AnyMessage]) -> str:
 
 
 def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
-    """The places of the messages that the user wrote."""
+    """Return the indexes of the messages that the user wrote; each of them starts a turn."""
     return [
         place
         for place, message in enumerate(context)
@@ -221,7 +224,10 @@ def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
 
 
 def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
-    """A context within ``MAX_CONVERSATION_BYTES``, even if no model summarized it. The last turn is always kept."""
+    """Drop the oldest turns until the remaining turns fit in ``MAX_CONVERSATION_BYTES``.
+
+    The last turn, and any messages before the first turn, are always kept.
+    """
     starts = turn_starts(context)
     sizes = [len(Messages.dump_json([message])) for message in context]
     before = [0, *accumulate(sizes)]
@@ -249,7 +255,10 @@ class Withdrawn(Frozen):
 
 
 def cut_back(conversation: Sequence[AnyMessage], turns: int, withdrawn: Withdrawn) -> list[AnyMessage]:
-    """A conversation without its last turns, and with a notice of what is left of them."""
+    """Return the conversation without its last ``turns`` turns, which the user has withdrawn by an edit.
+
+    Settlement notices from those turns are kept, and a new notice lists any of their effects that were not undone.
+    """
     cut = turn_starts(conversation)[-turns]
     # They may be about the sagas of messages that are kept.
     left = [message for message in conversation[cut:] if is_notice(message, Notice.SETTLEMENT)]

@@ -34,13 +34,13 @@ STANDARD_INPUT = "-"
 
 @dataclass(frozen=True)
 class Amendment:
-    """The difference between a batch and the file that amends it. All places count from 0.
+    """The difference between a batch and the file that amends it. A line's *place* is its index in the batch, from 0.
 
     Attributes:
-        lines: The batch's lines, as the file has them now.
-        present: The places of the file's lines.
-        corrected: The places of earlier lines whose content changed.
-        reworded: Those of them with another text, which is another request, not only another model or more attempts.
+        lines: All lines of the batch, with the file's corrections and additions.
+        present: The places of the lines that the file contains.
+        corrected: The places of existing lines whose content changed.
+        reworded: The places of corrected lines whose text changed, which makes them different requests.
         known_lines: How many lines the batch had before.
     """
 
@@ -51,7 +51,7 @@ class Amendment:
     known_lines: int
 
     def withdrawn(self, last: Last) -> tuple[int, ...]:
-        """The places that the file leaves out and that have no effects; they are not started or retried."""
+        """Return the places of the lines that the file omits and that have no effects; these lines will not run."""
         return tuple(
             place for place in range(len(self.lines)) if place not in self.present and not _is_placed(place, last)
         )
@@ -62,18 +62,21 @@ class Amendment:
         return extended or bool(self._to_correct(last)) or {*self.withdrawn(last)} != {*withdrawn}
 
     def refused(self, batch: str, last: Last) -> tuple[BadLine, ...]:
-        """The reworded lines that already had their effects: it is unclear whether both versions are intended."""
+        """Return an error for each reworded line whose earlier version may have left effects.
+
+        Such a line is refused because it is unclear whether the user wants both versions.
+        """
         return tuple(
             _refusal(batch, self.lines[place], last[place]) for place in self.reworded if _is_placed(place, last)
         )
 
     def state(self, known: SwarmState, settings: SwarmState, ref: BatchRef) -> SwarmState:
-        """The start of a swarm that runs the lines that were added, corrected, or never started.
+        """Return the initial state of a swarm that runs the added, corrected and not yet started lines.
 
         Args:
-            known: The batch's progress.
-            settings: Model, concurrency and so on.
-            ref: The batch with ``lines``.
+            known: The batch's previous state, from which the progress is copied.
+            settings: The state that supplies all other fields, such as the model and the concurrency.
+            ref: The reference to the stored batch that contains the amended ``lines``.
         """
         last = known.ended.last()
         rejoined = {place for place in known.withdrawn if place not in last}
@@ -115,7 +118,7 @@ def amend(before: Sequence[Line], file: Sequence[Line]) -> Amendment:
 
 
 def find_places(before: Sequence[Line], file: Iterable[Line]) -> list[int | None]:
-    """The place in ``before`` of each line of a file, by its id; None for a new line."""
+    """Return, for each line of ``file``, the index of the line with the same id in ``before``, or None if it is new."""
     by_id = {line.id: place for place, line in enumerate(before)}
     return [by_id.get(line.id) for line in file]
 
@@ -148,19 +151,19 @@ class Duplicates(NamedTuple):
 
 
 def default_batch_id(file: str, lines: Sequence[Line]) -> str:
-    """The id of a file's batch, from its name and content: running the same file again resumes the same batch."""
+    """Derive a batch id from a file's name and content, so that running the same file again resumes the same batch."""
     content = "\n".join(line.model_dump_json() for line in lines)
     return f"{_stem(file)}-{hashlib.sha256(content.encode()).hexdigest()[:12]}"
 
 
 async def find_duplicates(client: Client, file: str, batch_id: str, lines: Sequence[Line]) -> Duplicates | None:
-    """The lines that the newest other batch with the same file name has placed; None if there are none.
+    """Find lines of a file that another batch with the same file name has placed, or may still place.
 
-    Lines that ``batch_id`` already has are not compared. Because visibility lags a little, two batches that start at
-    the same moment may not find each other.
+    Returns the matches in the newest batch that has any, or None. Lines that ``batch_id`` already has are not compared.
+    Temporal's visibility store lags a little, so two batches that start at the same moment may not find each other.
 
     Args:
-        client: Connected with ``CountermandPlugin``.
+        client: A client that was connected with ``CountermandPlugin``.
         file: The file's name, without its folder.
         batch_id: The batch to run.
         lines: The file's lines.
@@ -180,7 +183,7 @@ async def find_duplicates(client: Client, file: str, batch_id: str, lines: Seque
 
 
 async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
-    """The newest batches with a file name."""
+    """Yield the ids of up to ``MAX_BATCHES`` batches that were started from a file of this name, newest first."""
     batches: set[str] = set()
     async for execution in client.list_workflows("WorkflowType = 'Swarm'"):
         batch = execution.id.removeprefix(SWARM)
@@ -192,7 +195,7 @@ async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
 
 
 async def _lines(client: Client, batch_id: str, *, placed: bool) -> list[Line]:
-    """A batch's lines; with ``placed`` only those that were placed, or may still be."""
+    """Return a batch's lines. With ``placed``, return only those that may have left effects or may still run."""
     known = await read_swarm_with_retries(client, batch_id)
     state = known or await read_start_state(client, batch_id)
     if state is None:

@@ -47,7 +47,10 @@ class GraphHost:
         self._runner, self._stopping, self._stopped = Future[GraphRunner](), Future[None](), Future[None]()
 
     async def start(self, engine: ApplicationEngine) -> None:
-        """Serve until the engine stops, in place of an earlier graph of this name. Call it on the engine's loop."""
+        """Start the graph's worker in the background; the worker runs until the engine stops.
+
+        Any earlier worker of this engine on the same task queue is stopped first. Call this on the engine's event loop.
+        """
         client = await engine.client()
         if stop_earlier := engine.before_exit.get(self._task_queue):
             await stop_earlier()
@@ -111,7 +114,7 @@ class GraphHost:
 
     @asynccontextmanager
     async def _store(self) -> "AsyncGenerator[BaseCheckpointSaver[Any]]":
-        """The graph's own checkpointer if other processes can read it, or else Countermand's."""
+        """Yield the graph's own checkpointer, or Countermand's if the graph has none or only an in-memory one."""
         own = cast("Any", self._graph).checkpointer
         if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
             yield own

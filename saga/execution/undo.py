@@ -22,13 +22,13 @@ from countermand.saga.model.wording import as_time
 
 
 async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor: str = "executor") -> None:
-    """Run a step's undo. It stays pending if it may still heal.
+    """Run a step's undo and record the outcome. An undo that fails stays pending if it can still be retried.
 
     Args:
-        ledger: The step's saga.
-        step: The step.
-        healing: Whether no caller waits, so that this makes the next attempt of ``Healing``.
-        actor: Who requested it, for the audit log.
+        ledger: The ledger of the step's saga.
+        step: The step to undo.
+        healing: Whether this is a background retry, for which no caller waits. ``Healing`` schedules such retries.
+        actor: Who requested the undo, for the audit log.
     """
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
@@ -56,9 +56,9 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
 
 
 def _is_spent(step: Step, ledger: Ledger) -> bool:
-    """Whether a step is a reservation against a daily limit, and a later purchase has outlasted its rollback.
+    """Return True if the step reserves part of a daily limit, and a later purchase may remain despite the rollback.
 
-    A history does not say which purchases a reservation covers, so each earlier one stays.
+    The history does not say which purchases a reservation covers, so every reservation before that purchase is kept.
     """
     return step.tool.name == RESERVE_LIMIT and any(
         other.no > step.no and other.tool.price and other.may_be_in_effect
@@ -81,7 +81,7 @@ async def _next_attempt(ledger: Ledger, step: Step, *, healing: bool) -> int | N
 
 
 async def await_undo(ledger: Ledger, step: Step) -> None:
-    """Wait for a pending undo in a saga that continues. If the saga stops, its rollback takes the wait over."""
+    """Wait for a pending undo while the saga continues. If the saga fails or is cancelled, its rollback takes over."""
 
     def stopping() -> bool:
         return ledger.failure is not None or workflow.cancellation_reason() is not None
@@ -93,7 +93,10 @@ async def await_undo(ledger: Ledger, step: Step) -> None:
 
 
 async def _find_result(step: Step) -> None:
-    """Record the result of a call that was pending before its undo, after which the probe would find nothing again."""
+    """Probe a call that was pending, and record its result if it has finished.
+
+    This has to precede the undo, because the probe can't find the result once the call is undone.
+    """
     unfinished = step.call.reference and step.outcome is Outcome.UNKNOWN and not (step.wait or step.first_undo)
     if unfinished and step.tool.probe and not step.tool.undoes_without_result(step.call):
         await call_probe(step)
@@ -149,14 +152,17 @@ def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None
 
 
 async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
-    """Take the locks of all outstanding undos. A recovery has them already; a revocation may have to wait."""
+    """Acquire the locks of this step and of the other pending undos of its execution.
+
+    A recovery already holds these locks. A revocation may have to wait for them, for up to ``within``.
+    """
     if step.call.locks:
         pending = [step, *(other for other in ledger.steps if other.compensation is Compensation.PENDING)]
         await ledger.locks.acquire((other for other in pending if other.call.execution == step.call.execution), within)
 
 
 async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedelta(), healing: bool = False) -> None:
-    """The second check: wait until no effect of an undone step can appear any more, and undo what has appeared."""
+    """Run a step's second check: wait until no late request can take effect any more, then repeat the undo."""
     if waited < step.tool.late_window:
         await workflow.sleep(step.tool.late_window - waited, summary=f"late calls of step {step.no}")
     step.first_undo, step.compensation = step.compensation, Compensation.PENDING
@@ -164,7 +170,7 @@ async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedel
 
 
 async def probe_pivot(ledger: Ledger, step: Step) -> None:
-    """Probe an irreversible call again, after its late window. All undos wait for the answer."""
+    """Probe an irreversible call whose outcome is unknown, and record the answer. All undos wait for that answer."""
     step.healing = step.healing or Healing(ledger.options.heal_for)
     await step.healing.next_attempt()
     answer, step.wait = (await call_probe(step)).answer, None
@@ -181,10 +187,11 @@ async def probe_pivot(ledger: Ledger, step: Step) -> None:
 
 
 def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
-    """The steps whose undo may not begin yet, each with the later step that has to be undone first.
+    """Map each step whose undo is blocked to the step that has to be settled first.
 
-    Undoing a transfer's debit while its credit stays would create money. Outside of this order are independent undos,
-    second checks and steps in doubt. Nothing is undone while the saga may be past its pivot.
+    Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. Independent undos,
+    second checks and steps in doubt neither wait nor block others. But while an irreversible step is unsettled, the
+    saga may be past its pivot, so all undos wait for that step.
     """
     unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
     pivots = [step for step in unfinished if step.irreversible]
@@ -203,13 +210,16 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
 
 
 def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
-    """The steps whose effects are not known to be gone."""
+    """Return a ``Residual`` for each step whose effect is not known to be gone."""
     waiting = waiting_undos(steps)
     return tuple(step.residual(waiting.get(step)) for step in steps if not step.settled)
 
 
 def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
-    """The state of a saga that has to get rid of these steps. Whoever revokes it knows that irreversible ones stay."""
+    """Return the state of a saga that is undoing ``steps``.
+
+    In a revoked saga, irreversible steps are expected to remain: they lead to ``PARTLY_COMPENSATED`` and need nobody.
+    """
     left = [step for step in steps if not step.settled]
     unwanted = [step for step in left if not (revoked and step.irreversible)]
     if unwanted:

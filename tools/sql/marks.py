@@ -52,7 +52,10 @@ _POLL_SECONDS = (0.02, 0.25)
 
 @dataclass(frozen=True)
 class Mark:
-    """A claim on a row, with the ``change`` to it, or on a unique value. ``resource`` is a digest of either."""
+    """A claim on a row or on a unique value.
+
+    ``resource`` is a digest that identifies the row or the value. A row's mark also carries the ``change`` to the row.
+    """
 
     resource: str
     name: str
@@ -62,7 +65,13 @@ class Mark:
 
 @dataclass
 class Busy(Exception):
-    """A call has to wait for the steps that hold a mark, or that are ahead in its queue: their sagas, by step key."""
+    """Raised when a call has to wait for other sagas before it can take a mark.
+
+    Attributes:
+        mark: The mark that the call needs.
+        holders: The steps that hold a conflicting mark, as a mapping from step key to saga id.
+        ahead: The conflicting steps that are ahead of the call in the queue, in the same form.
+    """
 
     mark: Mark
     holders: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -70,11 +79,13 @@ class Busy(Exception):
 
 
 def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
-    """Mark what a call has changed. The database's own row locks make the check and the marking atomic.
+    """Mark the rows and unique values that a call has changed.
+
+    The database's own row locks make the conflict check and the marking atomic.
 
     Raises:
         Busy: The changes conflict with those of another saga.
-        ToolRefused: They conflict with those of a later step of this saga.
+        ToolRefused: The changes conflict with those of a later step of this saga.
     """
     marks = list(_marks_of(tables, changes))
     if not marks:
@@ -101,7 +112,10 @@ def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) ->
 
 
 def check_refusal(tables: Tables, call: StepContext) -> None:
-    """Raise ``Busy`` if a refused call saw rows that an open saga has changed: its reason may yet be undone."""
+    """Raise ``Busy`` if a refused call saw rows that another open saga has changed.
+
+    That change may have caused the refusal and may still be undone, so the call has to wait and try again.
+    """
     marks = [
         Mark(_digest("row", table, key), row_name(table, key.values()), shared=False) for table, key in tables.locked
     ]
@@ -112,11 +126,13 @@ def check_refusal(tables: Tables, call: StepContext) -> None:
 
 
 def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
-    """Make sure that no other saga wrote the same columns after a step; it may have written the same values.
+    """Check, before a committed step is undone, that no other saga has since written the same columns of its rows.
+
+    Comparing values is not enough, because the other saga may have written identical values.
 
     Raises:
-        Busy: One did, and may still be undone.
-        ToolRefused: One did, and has ended.
+        Busy: Another saga wrote the columns and still holds its marks, so its write may yet be undone.
+        ToolRefused: Another saga wrote the columns and has ended.
     """
     own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
     if own is None or own.held:
@@ -135,7 +151,7 @@ def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -
     """Remove the marks of a step that was just undone.
 
     Raises:
-        Busy: Its saga had committed and released them, and the undo conflicts with an open saga.
+        Busy: The step's saga had committed and released its marks, and the undo conflicts with an open saga.
     """
     own = MARKS.c.step_key == call.step_key
     if not tables.connection.execute(MARKS.delete().where(own, MARKS.c.held)).rowcount:
@@ -165,7 +181,10 @@ def _marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
 def _value_marks(
     change: Change, columns: Sequence[str], table: str, unique: Sequence[str], *, shared: bool
 ) -> Iterator[Mark]:
-    """Marks on the values of ``unique`` in ``table`` that a change adds to its ``columns``, or removes from them."""
+    """Yield a mark for each unique value that a change writes to ``columns`` or removes from them.
+
+    ``table`` and ``unique`` name the unique key that the values belong to; for a foreign key, this is the parent's key.
+    """
     before, after = (list(part(row or {}, columns).values()) for row in (change.before, change.after))
     for values in (before, after) if before != after else (before,):
         if len(values) == len(unique) and None not in values:
@@ -177,7 +196,7 @@ def _value_marks(
 def _check_queue(
     connection: Connection, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]
 ) -> None:
-    """Raise ``Busy`` if a conflicting call began to wait earlier; a saga does not queue for what it holds."""
+    """Raise ``Busy`` if a conflicting call began to wait earlier, unless this saga already holds the resource."""
     wanted = {
         mark.resource: mark
         for mark in sorted(marks, key=lambda mark: not mark.shared)
@@ -195,7 +214,10 @@ def _check_queue(
 
 
 def _check_order(call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:
-    """Refuse a parallel step that was overtaken: the later step is undone first, and would find its rows changed."""
+    """Refuse a call if a later step of its saga, running in parallel, already holds a conflicting mark.
+
+    A rollback undoes the later step first, and that undo would find its rows changed by this call.
+    """
     for mark in marks:
         for other in held[mark.resource]:
             step = parse_key(other.step_key)
@@ -215,7 +237,10 @@ def _check_holders(tables: Tables, call: StepContext, marks: Sequence[Mark], hel
 
 
 def _endangered(tables: Tables, change: Change, additions: Sequence[_Placed]) -> list[_Placed]:
-    """Open additions to a row that could not all be undone after this one; empty if its constraints allow any undo."""
+    """Return the other sagas' additions to a counter whose undo would violate a constraint after ``change``.
+
+    The list is empty if the row stays valid whichever additions are undone.
+    """
     amounts = [(other, name, Decimal(amount)) for other in additions for name, amount in other.amounts.items()]
     definition = tables.get(change.table)
     columns = sorted({*change.amounts, *(name for _, name, _ in amounts)} & {*definition.stored})
@@ -232,7 +257,7 @@ def _endangered(tables: Tables, change: Change, additions: Sequence[_Placed]) ->
 
 
 def _accepts_without(tables: Tables, change: Change, amounts: Sequence[tuple[str, Decimal]]) -> bool:
-    """Ask the database whether a row would be valid without some amounts."""
+    """Return True if the database would accept the changed row with ``amounts`` subtracted from its columns."""
     definition = tables.get(change.table)
     values = part(tables.image(definition, change.key) or {}, dict(amounts))
     if not values:
@@ -285,10 +310,10 @@ class Transact(Protocol):
 
 
 async def when_free(transact: Transact, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
-    """Repeat a transaction until no other saga is in its way.
+    """Run ``work`` in a transaction, and wait and retry for as long as another saga's marks block it.
 
     Raises:
-        ToolBusy: One still is after ``lock_timeout``, or the sagas wait for each other. Nothing was changed.
+        ToolBusy: The call is still blocked after ``lock_timeout``, or has lost a deadlock. Nothing was changed.
     """
     waiter = _Waiter(transact, call, lock_timeout)
     blockers: tuple[str, ...] = ()
@@ -308,7 +333,10 @@ async def when_free(transact: Transact, work: Callable[[Tables], T], call: StepC
 
 
 async def sweep(transact: Transact) -> None:
-    """Release a sample of the marks of ended sagas. Nobody may ever wait for them, but additions read them all."""
+    """Check a random sample of the steps that hold marks, and release the marks of those whose sagas have ended.
+
+    Otherwise, marks that block no call would pile up and slow down additions to a counter, which read all its marks.
+    """
     step = (MARKS.c.step_key, MARKS.c.saga_id)
     sample = select(*step).where(MARKS.c.held).group_by(*step).order_by(func.random()).limit(2 * SWEEP_EVERY)
     held = await transact(lambda tables: tables.connection.execute(sample).all(), writes=False)
@@ -338,7 +366,7 @@ class _Waiter:
         self._renewed = 0.0
 
     async def wait(self, busy: Busy) -> None:
-        """Return when one of the steps in the way is gone."""
+        """Join the queue, and wait until one of the blocking steps no longer blocks the call."""
         await self._transact(lambda tables: self._enqueue(tables, busy))
         pause, longest = _POLL_SECONDS
         while True:
@@ -354,7 +382,7 @@ class _Waiter:
                 return
 
     async def leave(self) -> None:
-        """Give up the place; if that fails, it expires."""
+        """Remove the call from the queue. If the database is unavailable, the queue entry expires by itself."""
         if self._renewed:
             with suppress(ToolUnavailable):
                 await self._transact(self._dequeue)

@@ -32,7 +32,7 @@ async def codec(
     ] = (),
     json_output: Annotated[bool, Parameter(name="--json", help="Print the endpoint as JSON.")] = False,
 ) -> int:
-    """Serve until a signal stops the command."""
+    """Run the HTTP server that decrypts payloads for Temporal's tools, until a signal stops it."""
     settings = Settings()
     make_folder(settings.state_folder)
     token = os.environ.get(TOKEN_VARIABLE)
