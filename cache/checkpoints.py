@@ -36,7 +36,7 @@ from countermand.cache.values import Cipher, Encoding, Undecodable
 from countermand.saga.audit.database import open_database, truncate_journal, writing
 
 _MAX_BYTES = 2**29
-"""Of one checkpoint or write. Both databases hold values of up to 1 GB."""
+"""The maximum size of one checkpoint or write. Both databases hold values of up to 1 GB."""
 
 _DELETED_AT_ONCE = 100
 
@@ -197,12 +197,12 @@ class SqlSaver(BlockingSaver):
             truncate_journal(self._engine)
 
     def retire(self, thread: str) -> None:
-        """Let the next ``delete_idle`` erase a thread that no turn will continue."""
+        """Mark a thread that no turn will continue as idle, so that the next ``delete_idle`` erases it."""
         with self._writing() as connection:
             connection.execute(update(_CheckpointRow).filter_by(thread=thread).values(written=0))
 
     def delete_idle(self, since: datetime) -> None:
-        """Erase the threads that have got no checkpoint since a time. A checkpoint may need all its ancestors."""
+        """Erase threads with no checkpoint since ``since``. Only whole threads: a checkpoint may need its ancestors."""
         row = _CheckpointRow
         idle = select(row.thread).group_by(row.thread).having(func.max(row.written) < since.timestamp())
         with self._engine.connect() as connection:
@@ -236,7 +236,7 @@ class SqlSaver(BlockingSaver):
             yield connection
 
     def _seal(self, key: Mapping[str, str], value: object) -> bytes:
-        """The key is encrypted with the value, so that nobody can move a row to another thread."""
+        """Serialise and encrypt a value together with its row's key, so that a row moved elsewhere is detected."""
         kind, data = self.serde.dumps_typed(value)
         return self._encoding.encode(json.dumps([kind, key]).encode() + b"\n" + data)
 

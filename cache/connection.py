@@ -34,7 +34,7 @@ local wait = math.max(0, (tonumber(redis.call('GET', KEYS[1])) or 0) - now)
 redis.call('SET', KEYS[1], string.format('%.0f', now + wait + ARGV[1]), 'PX', math.ceil((wait + ARGV[1]) / 1000))
 return wait
 """
-"""Takes the next free moment by the server's clock, and returns the microseconds until then."""
+"""A Lua script that reserves the next time slot by the server's clock, and returns the microseconds until it."""
 
 _SCHEMES = (
     "redis", "rediss", "unix", "redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster",
@@ -228,11 +228,11 @@ def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
-# A rate that all processes share through Redis. Without Redis, each process keeps to it alone.
+# A rate limit that all processes share through Redis. Without Redis, each process applies it separately.
 
 
 class SharedRate:
-    """Spaces events evenly, ``per_second`` of them in each lane."""
+    """A rate limiter that spaces calls evenly, at ``per_second`` for each lane (an independent, named limit)."""
 
     def __init__(self, redis: Connection, name: str, per_second: float) -> None:
         self._redis, self._name, self._interval = redis, name, 1 / per_second

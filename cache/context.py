@@ -1,4 +1,4 @@
-"""The context cache: near cache first, then Redis. A value that can't be verified is a miss."""
+"""The context cache: an in-process ("near") cache first, then Redis. A value that can't be verified is a miss."""
 
 from collections import Counter
 from contextlib import suppress
@@ -63,7 +63,7 @@ class ContextCache:
     Args:
         connection: The connection to Redis.
         tenant: The tenant, part of every key and value.
-        ttl: Seconds until an unread context expires; reading restarts them.
+        ttl: Seconds until an unread context expires; reading it restarts the timer.
         near_bytes: Size of the in-process cache.
         encoding: Compression, encryption and size limit. None encrypts with the connection's cipher, if any.
     """
@@ -215,7 +215,7 @@ class VersionedStore(Generic[ValueT]):
     counts: Counter[CounterName]
 
     def fits(self, value: ValueT) -> bool:
-        """Whether a value is within the size limit. Counts it if not."""
+        """Return True if a value is within the size limit; otherwise increment the ``too_large`` counter."""
         small_enough = _DIGEST_BYTES + len(value.canonical) <= self.encoding.max_bytes
         self.counts["too_large"] += not small_enough
         return small_enough

@@ -38,7 +38,7 @@ _Read = Callable[..., Awaitable[Frozen | JsonObject]]
 
 
 class SessionReader(Protocol):
-    """The workflows of the caller's tenant. None: the session or saga is unknown, or belongs to another tenant."""
+    """Reads the workflows of the caller's tenant. Methods return None for an unknown or another tenant's id."""
 
     @property
     def tenant(self) -> str:
@@ -105,7 +105,7 @@ class FactList(Frozen):
 
 
 def create_server(sessions: SessionReader, cache: ContextCache, feed: Feed) -> FastMCP:
-    """Create the server. ``countermand.servers.access.mcp`` puts a door in front of it for HTTP.
+    """Create the MCP server. ``countermand.servers.access.mcp`` adds the access check for HTTP.
 
     Args:
         sessions: The workflows of the caller's tenant.
@@ -215,7 +215,7 @@ class _Handlers:
 
 
 def _as_text(read: _Read) -> Callable[..., Awaitable[str]]:
-    """The same handler with its result as JSON text, as resources require."""
+    """Wrap a handler so that it returns JSON text, as MCP resources require."""
 
     @wraps(read)
     async def text(*args: object, **kwargs: object) -> str:
@@ -225,7 +225,7 @@ def _as_text(read: _Read) -> Callable[..., Awaitable[str]]:
 
 
 def _as_result(read: _Read) -> Callable[..., Awaitable[ToolResult]]:
-    """The same handler, with the same output schema, and a result that is encoded once. FastMCP would do it 4 times."""
+    """Wrap a handler so that its result is serialised once, not 4 times as by FastMCP. The output schema is kept."""
 
     @wraps(read)
     async def result(*args: object, **kwargs: object) -> ToolResult:

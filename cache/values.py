@@ -40,7 +40,7 @@ class Versioned(Frozen):
 
     @classmethod
     def from_canonical(cls, data: bytes) -> Self:
-        """Read a value. It keeps its canonical JSON, since serializing it again takes longer than reading it."""
+        """Parse a value from canonical JSON, and cache those bytes: serializing again takes longer than parsing."""
         value = cls.model_validate_json(data)
         vars(value)["canonical"] = data
         return value

@@ -1,4 +1,4 @@
-"""Once per business action: finds the step that has last claimed an action, and what remains of its call.
+"""Implements ``once_per``: finds the step that last claimed a business action, and whether its effect remains.
 
 A step writes its claim to the record's database before it makes its call, so no effect is without one, however its
 saga ends. The claim only points to the step. Its outcome is read from the saga's record, or from its workflows as long
@@ -24,12 +24,12 @@ from countermand.saga.records.store import Records
 from countermand.saga.recovery.sagas import read_report, read_residuals, workflows_of
 
 _PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
-"""Seconds between looks at a saga that has released the lock, and is about to close."""
+"""Seconds between checks of a saga that has released the lock, and is about to close."""
 
 
 @activity.defn(name=FIND_ACTION)
 async def find_action(action: Action) -> Earlier:
-    """What is known of an action. If it is free, the step that asks with a ``claim`` has it afterwards."""
+    """Return the state of a ``once_per`` action. If it is free, record the action's ``claim``, if there is one."""
     client = activity.client()
     records = closed_sagas_of(client)
     if not isinstance(records, Records):
@@ -54,7 +54,7 @@ async def find_action(action: Action) -> Earlier:
 
 
 async def _left_by(client: Client, records: Records, key: StepKey, name: str) -> Earlier:
-    """What a step has left of its action."""
+    """Return the state in which the step ``key``, which claimed the action, has left it."""
     newest = await read_execution(client, key.saga_id)
     workflows = await workflows_of(client, key.saga_id) if newest in {None, key.execution} else []
     last = max(workflows, key=lambda workflow: workflow.start_time, default=None)
@@ -80,7 +80,7 @@ async def _left_by(client: Client, records: Records, key: StepKey, name: str) ->
 
 
 def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
-    """Whether a workflow has ended, and the record has its closing."""
+    """Whether a workflow has ended, and the saga's record is up to date with it."""
     return (
         workflow.status is not WorkflowExecutionStatus.RUNNING
         and workflow.start_time <= closed.decided

@@ -1,4 +1,4 @@
-"""Notifications about what needs a person."""
+"""Notifies operators of sagas and approvals that need a person."""
 
 import asyncio
 import warnings
@@ -48,7 +48,7 @@ async def notify(notification: Notification, *, once_per: str) -> None:
 
 
 def this_hour() -> str:
-    """The current hour, as the ``once_per`` of a notification that one outage would cause in many sagas."""
+    """Return the current hour. As ``once_per``, it limits an outage that hits many sagas to one message an hour."""
     return f"{workflow.now():%Y-%m-%dT%H}"
 
 

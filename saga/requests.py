@@ -45,11 +45,11 @@ class Request:
 
     @property
     def name(self) -> str:
-        """What the ids of its sagas begin with. It does not reveal the key."""
+        """The prefix of the ids of the request's sagas. It does not reveal the key."""
         return f"{REQUEST}{digest([self.application, self.principal.tenant, self.principal.user, self.key])[-32:]}-"
 
     def check_repeats(self, content: str) -> None:
-        """Raise ``IdempotencyError`` unless it asks for the same as the first request with its key."""
+        """Raise ``IdempotencyError`` if ``content``, the digest of the first request with this key, differs."""
         # The record of a saga that was terminated is written by its recovery, which does not know the request.
         if content not in {"", self.content}:
             raise IdempotencyError(self.key)
@@ -63,7 +63,7 @@ class Attempt(NamedTuple):
 
 
 def check_key(key: object) -> str:
-    """An idempotency key as it was given. Raises ``ValueError``."""
+    """Validate an idempotency key and return it. Raises ``ValueError``."""
     if not (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):
         raise ValueError(f"idempotency_key is {key!r:.80}: pass a text of 1 to {_LONGEST_KEY} characters")
     return key

@@ -142,7 +142,7 @@ def current_guard() -> Guard:
 
 @asynccontextmanager
 async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
-    """End a guard's saga with the body, for every entry point. Raises as ``transaction``."""
+    """Commit the guard's saga when the body ends, or roll it back if the body raises. Raises as ``transaction``."""
     if workflow.get_query_handler(STATUS) is not None:
         # Temporal would retry the workflow task forever after any other exception.
         raise ApplicationError(
@@ -187,7 +187,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
 
 
 def _saga_failure(error: BaseException) -> SagaFailed | None:
-    """The failure of the saga behind another library's error, such as that of an agent's run."""
+    """Return the ``SagaFailed`` among an error's causes, if any: an agent's library may have wrapped it."""
     while error.__cause__ is not None:
         error = error.__cause__
         if isinstance(error, SagaFailed):

@@ -63,7 +63,7 @@ _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
 def with_options(
     tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
 ) -> Tool[ArgsT, ResultT]:
-    """Complete a tool that has only its name, models and functions. Raises ``ToolDeclarationError``."""
+    """Return a copy of a tool with its cost, guarantees and options applied. Raises ``ToolDeclarationError``."""
     _check(tool, cost, options)
     if isinstance(cost, Cost):
         tool = replace(tool, price=cost.price, purchase=cost.purchase, paid_by=cost.paid_by)
@@ -163,7 +163,7 @@ def _lock_problem(template: str, schema: JsonObject) -> str:
 
 
 def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]:
-    """The tool with these options. Raises ``ToolDeclarationError``."""
+    """Return a copy of a tool with its ``trust`` options checked and applied. Raises ``ToolDeclarationError``."""
     name, arguments = f"tool {tool.name!r}", fields_of(tool.args)
     if isinstance(trust.sensitive, str) or isinstance(trust.trusted_fields, str):
         raise ToolDeclarationError(f"{name}: sensitive and trusted_fields take a tuple of names, such as ('to',)")
@@ -234,7 +234,7 @@ class Declaration:
     module: str = ""
 
     def tool_error(self, error: BaseException, results: Results, content: object = None) -> ToolError:
-        """What an error of the tool's code means for its step; ``content`` is that of an error message."""
+        """Convert an exception of the tool's code to a ``ToolError``. ``content`` is its error message's, if any."""
         if isinstance(error, PartlyDone):
             kind = PartlyDone if is_settled(error) else AtLeastPartlyDone
             return kind(str(error), result=None if error.result is None else results.record(error.result))
@@ -313,7 +313,7 @@ def _defaults(model: type[BaseModel]) -> Mapping[str, object]:
 
 
 def _values(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
-    """What a function can ask for. An argument named ``key`` or ``principal`` hides the step's."""
+    """Return the values that a callback can request by name. An argument ``key`` or ``principal`` takes priority."""
     values = {**_defaults(type(args)), **arguments_of(args), "args": args, "call": call}
     if call is None:
         return values
@@ -364,8 +364,8 @@ def _undo(
 
 
 def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> Undone:
-    """An undo is often a bare call of a client, and some clients return their failures."""
-    # It may return the record that it has removed. But a status that the call has set should be gone.
+    """Convert an undo's return value to ``Undone``. Raise if it reports a failure, as some clients' results do."""
+    # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
     repeated = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
     for answer in cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]:
         if failure := failure_in(answer, repeated):
@@ -394,7 +394,7 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
         if not isinstance(answer, results.model) and (failure := failure_in(answer, arguments_of(args))):
             # An error is truthy, and would pass for the call's result.
             raise ToolUnavailable(f"the probe returned {failure}")
-        # A table has no truth value.
+        # Use the length where there is one: a data frame has no truth value.
         if not (len(answer) if isinstance(answer, Sized) else finished(answer)):
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))

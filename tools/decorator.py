@@ -48,7 +48,7 @@ class Decorator:
         return declaring.declare(target, self._declared)
 
     def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
-        """Make a ``Tool`` of a function over models, without loading LangChain. Raises ``ToolDeclarationError``."""
+        """Make a ``Tool`` of a function with pydantic arguments, without LangChain. Raises ``ToolDeclarationError``."""
         name, declared, hints = function.__name__, self._declared, hints_of(function)
         args = cast("type[ArgsT]", hints[list(inspect.signature(function).parameters)[1]])
         result = result_type(hints.get("return"))
@@ -118,7 +118,7 @@ def compensable(
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
             replace it: ``["hotel"]``, or ``[]`` for none. By default, a later call replaces it only if that call is
             the run's sole effect, and the tool has no ``cost``.
-        refused_if: Says of a result whether it means "no effect"; any other result is a success. Without this, the
+        refused_if: Returns True for a result that means "no effect"; any other result is a success. Without this, the
             outcome of a result that looks like an error is unknown.
         record: Picks what the saga keeps of a result: what the undo gets, and also a team or a run that is resumed.
         options: See ``ToolOptions``.
@@ -197,7 +197,7 @@ def irreversible(
         refusals: The errors that mean "no effect".
         interrupts_first: It has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one that it replaces.
-        refused_if: Says of a result whether it means "no effect".
+        refused_if: Returns True for a result that means "no effect".
         record: Picks what the saga keeps of a result.
         options: See ``ToolOptions``.
 

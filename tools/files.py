@@ -81,7 +81,7 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
     tool = tool if virtual else tool.model_copy(update={"root_dir": str(root)})
 
     def spelled(given: str) -> str:
-        """One spelling for each file, and so one lock. What ``deepagents`` would reject stays as it is."""
+        """Normalize a path, so that each file has one lock. A path that ``deepagents`` would reject is unchanged."""
         if virtual:
             return given if re.match(r"~|[a-zA-Z]:", given) else str(PurePosixPath("/", given.lstrip("/")))
         return str(Path(given).relative_to(root) if Path(given).is_relative_to(root) else Path(given))
@@ -110,7 +110,7 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
 
 
 class _Record(BaseModel):
-    """A call: its files as ``_state_of`` describes them, and the folders that it creates, innermost first."""
+    """A call's phase, its files' states before and after (see ``_state_of``), and its new folders, innermost first."""
 
     phase: Literal["new", "started", "done", "undoing", "closed"] = "new"
     before: dict[Path, str] = {}
@@ -244,7 +244,7 @@ def _state_of(path: Path) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a file with its owner and mode. If this process can't, it fails before the effect."""
+    """Copy a file with its owner and mode. Raises if this process may not set them."""
     target.unlink(missing_ok=True)
     target.touch(0o600, exist_ok=False)
     shutil.copyfile(source, target)
@@ -274,7 +274,7 @@ def _home() -> Path:
 
 @contextmanager
 def _opened(key: str) -> Generator[tuple[Path, _Record]]:
-    """A call's folder and record. Calls, undos and probes of all processes take turns."""
+    """Yield a call's folder and record, under a lock that the calls, undos and probes of all processes share."""
     folder = _home() / sha256(key.encode()).hexdigest()[:32]
     make_private_folder(folder)
     with (folder.parent / "lock").open("a") as lock:

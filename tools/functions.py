@@ -33,7 +33,7 @@ def hints_of(function: Function) -> dict[str, object]:
 
 @dataclass(frozen=True)
 class Callback:
-    """An undo, a probe or a price. ``sources`` has the name of the value for each parameter."""
+    """An undo, probe or price function. ``sources`` maps each of its parameters to the name of the value to pass."""
 
     function: Function
     sources: Mapping[str, str]
@@ -64,7 +64,7 @@ class Callback:
         return set(self.sources.values())
 
     def hint(self, source: str) -> object:
-        """The annotation of the parameter that gets a value, or None."""
+        """Return the annotation of the parameter that receives the value named ``source``, or None."""
         hints = hints_of(self.function)
         return next((hints.get(name) for name, given in self.sources.items() if given == source), None)
 

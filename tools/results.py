@@ -73,7 +73,7 @@ class Results:
         self.model, self.fields = model, set(model.model_fields)
 
     def record(self, value: object) -> BaseModel:
-        """The value as a saga keeps it."""
+        """Convert a function's return value to the model that the saga records."""
         return self.model.model_validate(value)
 
     def schema(self) -> JsonObject:
@@ -81,12 +81,12 @@ class Results:
         return self.model.model_json_schema()
 
     def restore(self, recorded: BaseModel) -> object:
-        """The value as the function returned it."""
+        """Convert a recorded result back to the value that the function returned."""
         return recorded
 
 
 def finished(returned: object) -> object:
-    """What a function has returned, unless that is ``Pending`` or ``Failed``, which are raised as errors."""
+    """Return the value unchanged, but raise ``StillPending`` for ``Pending`` and ``ToolRefused`` for ``Failed``."""
     if isinstance(returned, Pending):
         raise StillPending(returned)
     if isinstance(returned, Failed):
@@ -95,12 +95,12 @@ def finished(returned: object) -> object:
 
 
 def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
-    """Describe a value that is an error by a common convention, as clients that don't raise return them.
+    """Describe the failure if a returned value looks like an error by a common convention; otherwise return None.
 
     Args:
         returned: What a function has returned. Text is an error if it starts with "Error" or "Failed", or is such
             a JSON object.
-        arguments: Those of the call. A field that only repeats one is no error.
+        arguments: The call's arguments. A field that only echoes one of them is not an error.
     """
     match returned:
         case str(text) | {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}] if (
@@ -178,16 +178,16 @@ def is_refusal(error: BaseException, refusals: Refusals) -> bool:
 def is_from_mcp(error: BaseException, module: str, content: object) -> bool:
     """Whether an MCP server may have sent an error. It reports any exception in the same way, also after the effect.
 
-    An adapter has then made the tool (in ``module``), or the error or the content blocks that the tool passes on.
+    True if the tool's ``module`` or the error's belongs to an MCP adapter, or ``content`` is a list of blocks.
     """
     return "mcp" in module or "mcp" in type(error).__module__ or isinstance(content, list)
 
 
 def is_busy(error: BaseException, refusals: Refusals | None) -> bool:
-    """Whether the provider has turned the call itself away with HTTP 429 (RFC 6585), and nothing else went wrong.
+    """Whether the provider rejected the call with HTTP 429 (RFC 6585) before it had any effect.
 
-    A read that is turned away may follow the effect. So may the error of an SDK, which repeats requests by itself,
-    unless the tool declares that error as a refusal. A tool that declares no error as one may make several writes.
+    Only a plain HTTP client's write request counts, or an error listed in ``refusals``: a rejected read may follow the
+    effect, and SDKs retry by themselves. With ``refusals=()`` nothing counts, as the tool may make several writes.
     """
     turned_away = (cause for cause in _chain(error) if _status_of(cause) == HTTPStatus.TOO_MANY_REQUESTS)
     if (cause := next(turned_away, None)) is None or refusals == () or not is_settled(error):

@@ -25,10 +25,10 @@ MAX_FILE_BYTES = 20_000_000
 MAX_ATTACHMENTS = 10
 
 _PART = 480_000
-"""Characters of base64; Temporal warns about larger payloads."""
+"""The size of one part of a stored file, in characters of base64; Temporal warns about larger payloads."""
 
 _KEY = "countermand_attachments"
-"""In a message's ``additional_kwargs``."""
+"""The key of the attachment references in a message's ``additional_kwargs``."""
 
 
 class Attachment(Frozen):
@@ -41,7 +41,10 @@ class Attachment(Frozen):
     sha256: str = Field(max_length=64, description="Of its content: a repeated message has stored its files again.")
 
     def workflow_ids(self, tenant: str) -> list[str]:
-        """Where its parts are. The tenant is not part of the reference, so no reference reaches another's file."""
+        """Return the ids of the workflows that store the file's parts.
+
+        The caller supplies the tenant, so a reference can't reach another tenant's file.
+        """
         return [f"file/{tenant}/{self.id}/{part}" for part in range(self.parts)]
 
 
@@ -66,19 +69,19 @@ async def store_file(
 
 
 def user_message(text: str, attachments: Sequence[Attachment]) -> HumanMessage:
-    """A user's message as the conversation keeps it."""
+    """Build a user's message that holds references to its attachments, not their content."""
     references = [attachment.model_dump(mode="json") for attachment in attachments]
     return HumanMessage(text, additional_kwargs={_KEY: references} if references else {})
 
 
 class AttachmentReader:
-    """Reads files in an activity, and keeps the latest ones: every model call of a conversation sends them."""
+    """Reads attached files in an activity. It caches them, since every model call of a conversation sends them."""
 
     def __init__(self) -> None:
         self._parts = TTLCache[str, str](maxsize=4 * MAX_FILE_BYTES, ttl=600, getsizeof=len)
 
     async def inline(self, message: AnyMessage, tenant: str) -> AnyMessage:
-        """A message with its files as LangChain's standard content blocks."""
+        """Return the message with its attachment references replaced by content blocks that hold the files."""
         if _KEY not in message.additional_kwargs:
             return message
         files = [await self._block(Attachment.model_validate(file), tenant) for file in message.additional_kwargs[_KEY]]

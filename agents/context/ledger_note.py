@@ -1,4 +1,4 @@
-"""What a conversation's transactions did, read from their ledgers: a model's summary may omit or invent it."""
+"""Describes a conversation's transactions from their ledgers, since a model's summary may omit or invent effects."""
 
 import json
 from collections import deque
@@ -25,7 +25,7 @@ async def transactions_of(client: Client, session: str) -> list[str]:
 
 
 async def describe_transactions(client: Client, sagas: Iterable[str], *, characters: int) -> str:
-    """A line for each transaction, with its state now; if they don't all fit, for the oldest and the newest ones."""
+    """Return a text with each saga's current state and steps. If it would be too long, omit the middle sagas."""
     unlisted = deque(sagas)
     if not unlisted:
         return "By the ledger, nothing in this conversation has had an effect so far."

@@ -29,14 +29,14 @@ from countermand.saga.model.values import EXACT_VALUE, map_texts
 MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 MAX_CONVERSATION_BYTES = 600_000
-"""How much of its conversation a session keeps; a payload holds 2 MB. From half of this, it is summarized."""
+"""The bytes of conversation that a session keeps (a payload holds 2 MB). Summarizing starts at half this size."""
 
 _QUESTION = "I have withdrawn some messages. What is left of them?"
 
 
 def _without_defaults(message: AnyMessage) -> JsonObject:
     if isinstance(message, ToolMessage) and message.status == "error":
-        # In a user's graph, it has the tool's own words.
+        # In a user's graph, the error text comes from the tool itself, and may contain secrets.
         message = message.model_copy(update={"content": masked(message.text)})
     # LangChain gives messages random ids, which would differ in a replay.
     return {"type": message.type, **message.model_dump(mode="json", exclude={"id"}, exclude_defaults=True)}
@@ -185,7 +185,10 @@ class Compaction(Frozen):
     summary: str = ""
 
     def of(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
-        """The earlier turns, shortened. The summary has an answer, since some providers require alternating roles."""
+        """Return ``messages`` with the first ``replaced`` of them replaced by the summary.
+
+        An AI acknowledgement follows the summary, since some providers require alternating roles.
+        """
         exchange: list[AnyMessage] = [HumanMessage(self.summary), AIMessage("Understood.")] if self.replaced else []
         return [*(as_notice(message, Notice.SUMMARY) for message in exchange), *messages[self.replaced :]]
 
@@ -248,7 +251,7 @@ class WithdrawnEffect(Frozen):
 
 
 class Withdrawn(Frozen):
-    """The turns from ``first`` on are no longer part of the conversation."""
+    """The turns that an edit removed (``first`` and later), and their effects that were not undone."""
 
     first: int
     remains: tuple[WithdrawnEffect, ...] = ()

@@ -21,7 +21,7 @@ TEXT = "text"
 
 
 class ContextReader:
-    """Reads conversations by reference. The session's workflow has them too, and is queried without a cache.
+    """Reads a conversation by reference: from the cache, or on a miss by querying the session's workflow.
 
     Args:
         cache: Shared by all workers; None queries the workflow every time.
@@ -59,7 +59,7 @@ class ContextReader:
 
 
 def step_watcher(feed: Feed) -> Watcher:
-    """Reports steps to their session's feed; calls without a session have none."""
+    """Return a watcher that appends each step's phases to its session's feed. It skips calls without a session."""
 
     async def watch(call: StepContext, phase: Phase) -> None:
         if call.session is not None:

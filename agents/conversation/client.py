@@ -79,7 +79,7 @@ class TurnLost(CountermandError):
 
 
 async def read_session(client: Client, session: str) -> SessionInput | None:
-    """What a session was started with, which it keeps using; None if it does not exist."""
+    """Return the start input of a session, which fixes its team and model; None if the session does not exist."""
     return await if_found(read_start_input(client, session, SessionInput))
 
 
@@ -118,7 +118,7 @@ class Chat:
             turn = await describe_workflow(self.client, ticket.saga_id) if is_running else None
             if turn is None or turn.close_time is None:
                 return ticket
-            # Its caller may know of a rollback, after which it runs again, a moment before the session does.
+            # The turn has closed, but the session has not seen that yet. Wait: a rolled-back turn must run again.
             await asyncio.sleep(POLL_INTERVAL.total_seconds())
 
     async def _send(self, message: Say, idempotency_key: str | None) -> TurnTicket:
@@ -159,10 +159,10 @@ class Chat:
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
 
     async def check_unchanged(self, name: str) -> None:
-        """A session keeps what it began with, so naming an old one would escape a stricter policy.
+        """Check that an existing session has this chat's settings, so that reusing it can't bypass a stricter policy.
 
         Raises:
-            SessionClosed: It began with another tenant, model or team, apart from its instructions.
+            SessionClosed: The session began with another tenant, model or team. Changed instructions are allowed.
         """
         began = await read_session(self.client, self.session)
         if began is not None and _authority(began) != _authority(self):
@@ -182,7 +182,7 @@ class Chat:
         )
 
     async def plan(self, text: str, *, by: str | None = None, attachments: Attachments = ()) -> TurnResult:
-        """Plan a confirmed request ``by`` a user, without effects. The turn is not part of the session."""
+        """Dry-run a request as if the user ``by`` had confirmed it. The turn is not part of the session."""
         turn = TurnInput(
             text=text,
             attachments=attachments,
@@ -314,8 +314,8 @@ class Editing:
     """An edit that is about to be made.
 
     Attributes:
-        problem: Why the session would refuse it, if it would.
-        sagas: Those from its message on, newest first; none if there is a problem.
+        problem: Why the session would refuse the edit; empty if it would accept it.
+        sagas: The sagas of the edited message and all later ones, newest first; empty if there is a problem.
     """
 
     chat: Chat
@@ -341,16 +341,16 @@ class Editing:
 
     @property
     def effects(self) -> list[WithdrawnEffect]:
-        """What is in effect, in the order of the undos."""
+        """The effects of these sagas that may still be in place, newest first."""
         return [effect for saga in self.sagas for effect in saga.effects]
 
     @property
     def revokes(self) -> bool:
-        """Whether it undoes a saga that has committed."""
+        """Whether the edit undoes a saga that has committed."""
         return any(saga.is_undoable and not saga.is_open for saga in self.sagas)
 
     async def send(self, message: Say, *, actor: str, idempotency_key: str | None = None) -> TurnTicket:
-        """Undo the sagas, and send a message with the files of the one that it replaces. Raises as ``Chat.say``.
+        """Undo the sagas, then send the new message with the old one's attachments. Raises like ``Chat.say``.
 
         Args:
             message: The new message.
@@ -401,7 +401,7 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
 
 
 async def _undo(client: Client, saga: _Saga, actor: str) -> tuple[WithdrawnEffect, ...]:
-    """Roll back or revoke a saga; returns what remains of it."""
+    """Roll back an open saga or revoke a committed one, and return the effects that remain."""
     if saga.is_open:
         handle = client.get_workflow_handle(saga.id)
         await if_found(handle.cancel(reason=_REASON))

@@ -35,12 +35,12 @@ class TurnState(StrEnum):
 
 
 class Edit(Frozen):
-    """Cuts a conversation back to before a message. The sagas from there on were undone before it is sent.
+    """A request to cut a conversation back to before a message. The client first undoes the sagas from there on.
 
     Attributes:
         turn: The message that is replaced.
         newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
-        thread: As it was before that message.
+        thread: The state of the graph's thread before the replaced message.
     """
 
     turn: int
@@ -50,7 +50,7 @@ class Edit(Frozen):
 
 
 class Say(Frozen):
-    """One user message. One that is sent again with its ``turn_id`` is the same turn, unless that was rolled back."""
+    """One user message. Resending it with the same ``turn_id`` starts no new turn, unless the first was rolled back."""
 
     turn_id: str = Field(default_factory=lambda: uuid.uuid4().hex, pattern=ID_PATTERN)
     # Masked first: masking may lengthen the text, whose length is checked again in the workflow.
@@ -62,7 +62,7 @@ class Say(Frozen):
 
     @property
     def content(self) -> str:
-        """A digest of what it asks for; short, because a session keeps thousands."""
+        """A digest of the message, to detect a reused ``turn_id``; short, because a session keeps thousands."""
         files = [file.sha256 for file in self.attachments]
         return digest([self.text, self.confirmed, self.edit and self.edit.turn, *files])[-16:]
 
@@ -78,7 +78,7 @@ class TurnTicket(Frozen):
 
 
 class SessionInput(Frozen):
-    """A conversation's settings, and the state that it continues with as a new run."""
+    """A session's settings, and the state that it carries over when it continues as new."""
 
     team: Team
     model: str

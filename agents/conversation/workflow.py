@@ -111,7 +111,7 @@ class ChatSession:
 
     @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
-        """Accept a message, and return at once where the turn's result will be."""
+        """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
         if is_new := self._is_new(message):
             self._turn_ids.append(message.turn_id)
             self._contents.append(message.content)
@@ -143,7 +143,7 @@ class ChatSession:
 
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: Edit) -> str:
-        """Why an edit would be refused now; empty if it would not. A client asks before it undoes anything."""
+        """Return why an edit would be refused now, or an empty string. Clients check this before undoing anything."""
         if self._closed or len(self._turn_ids) >= MAX_TURNS:
             return "the conversation accepts no more messages: start another one"
         if edit.newest != len(self._turn_ids):
@@ -161,9 +161,9 @@ class ChatSession:
 
     @workflow.signal(name=SETTLED)
     def settled(self, report: SagaReport) -> None:
-        """Add to the conversation how the rollback of an earlier turn has ended."""
+        """Add a notice to the conversation that says how the rollback of an earlier turn ended."""
         self._settled.append(report)
-        # A running turn reads the context by its version.
+        # Deferred during a turn, which reads the context by its version.
         if not self._in_turn:
             self._add_settlements()
 
@@ -303,9 +303,9 @@ class ChatSession:
         self._ref = self._context().ref
 
     def _team_of_turn(self) -> Team:
-        """Return the team with an approval for each tool whose earlier effect has remained.
+        """Return the team, with approval required for each tool that has an effect which an edit could not undo.
 
-        A model may repeat a call in other words, so every call of such a tool asks.
+        A model may repeat such a call with other arguments, so every call of the tool needs approval.
         """
         approvals = self._team.policy.approvals | dict.fromkeys(sorted(self._asked_tools), "always")
         return self._team.model_copy(update={"policy": self._team.policy.model_copy(update={"approvals": approvals})})

@@ -50,7 +50,7 @@ class Finish(StrEnum):
 
     @property
     def is_partial(self) -> bool:
-        """Whether something has stopped the answer, so that its calls may be incomplete."""
+        """Whether the answer was stopped early, so that its calls may be incomplete."""
         return self not in {Finish.COMPLETE, Finish.EMPTY}
 
     @property
@@ -169,14 +169,14 @@ def _nested(metadata: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 
 
 class InvalidCall(Frozen):
-    """Why the form of a call makes it impossible to run; ``rule`` is the guard's."""
+    """Why a malformed call can't be run. ``rule`` names the policy rule under which it is refused."""
 
     rule: str
     reason: str
 
 
 class ModelAnswer(Frozen):
-    """A model's answer. ``invalid`` has the calls that can't run, by id; ``changed`` the old ids of those rewritten."""
+    """A normalized answer. ``invalid`` maps call ids to errors; ``changed`` has the original ids of rewritten calls."""
 
     message: AIMessage
     invalid: dict[str, InvalidCall] = Field(default={})
@@ -265,7 +265,7 @@ def _parse_call(name: str, text: str, call_id: str | None) -> _RawCall:
 
 
 def _check_call(name: str, args: dict[str, Any], call_id: str | None) -> _RawCall:
-    """A call whose arguments the provider's client has already parsed."""
+    """Build a ``_RawCall`` from arguments that are already parsed, with an error if they are too long or too deep."""
     try:
         text = json.dumps(args)
     except (RecursionError, ValueError) as error:

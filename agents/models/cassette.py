@@ -55,11 +55,11 @@ _FACTS = _words(
     "nights paid percent price qty quantity rate refunded score seats spent stock sum tax total units usd "
     "error exit http outcome state status"
 )
-"""A value beside one of these words is a quantity or an outcome, so a change of it is a real one."""
+"""Words that mark an adjacent value as a quantity or an outcome, which must not change between runs."""
 
 _GENERATED = _words("at created date expires id ids ref reference slug time timestamp token updated uuid")
 _CODES = _words("code confirmation key locator no number pnr")
-"""These may also name a plain word, as in ``"code": "declined"``."""
+"""Words that may label either a generated code or a plain word, as in ``"code": "declined"``."""
 
 _SHORT = 2
 """A value of this length may be equal to another by chance."""
@@ -73,7 +73,7 @@ class _Token(NamedTuple):
 
 
 class _Pair(NamedTuple):
-    """What a recorded value is now, the words of its key, and those of its tool."""
+    """The current replacement for a recorded value, with the words in its key and in its tool's name."""
 
     current: str
     words: frozenset[str]
@@ -81,7 +81,7 @@ class _Pair(NamedTuple):
 
 
 class Replacements:
-    """What the generated values of one recorded conversation are in the current one.
+    """Maps the generated values of a recorded conversation, such as ids and times, to those of the current run.
 
     Args:
         volatile: A regular expression for other texts that change from run to run, such as today's date.
@@ -94,7 +94,7 @@ class Replacements:
         self._given: set[str] = set()
 
     def learn(self, recorded: JsonValue, current: JsonValue, tool: str = "") -> bool:
-        """Pair the values of two results of a tool; returns whether they differ in nothing else."""
+        """Learn replacements from a tool's recorded and current results; return whether they otherwise match."""
         old, new = (_TOKEN.split(text) for text in self._without_volatile(recorded, current))
         is_same = len(old) == len(new) and old[-1] == new[-1]
         for place, (token, now) in enumerate(zip(_tokens(old), new[1::2], strict=False)):
@@ -110,21 +110,21 @@ class Replacements:
         return is_same
 
     def is_same(self, recorded: JsonValue, current: JsonValue) -> bool:
-        """Whether a value that no tool has returned differs only by known pairs and in volatile texts."""
+        """Return whether two values that are not tool results match, apart from replacements and volatile texts."""
         old, new = self._without_volatile(recorded, current)
         shared = {*_TOKEN.findall(old)} & {*_TOKEN.findall(new)}
         self._given |= {text for text in shared if len(text) > _SHORT} - self._pairs.keys()
         return new in {old, self._volatile.sub("…", _text(self.apply(recorded)))}
 
     def in_answer(self, answer: JsonObject) -> AIMessage:
-        """A model's recorded answer with the current values. The ids of its calls stay as they are."""
+        """Return a recorded answer with its generated values replaced by the current ones. Call ids are kept."""
         current: dict[str, Any] = {"content": "", **answer}
         current |= {name: self.apply(answer[name]) for name in ("content", "additional_kwargs") if name in answer}
         calls = [call | {"args": self.apply(call["args"])} for call in current.get("tool_calls", ())]
         return AIMessage.model_validate(current | {"tool_calls": calls})
 
     def apply(self, value: JsonValue, key: str = "") -> JsonValue:
-        """A recorded value with the current ids and times."""
+        """Return a recorded value with its ids and times replaced by the current ones."""
         match value:
             case dict():
                 return {name: self.apply(inner, name) for name, inner in value.items()}
@@ -401,7 +401,10 @@ class CassetteModel(OfflineModel):
 
 
 def _as_request(message: BaseMessage) -> JsonObject:
-    """Tokens are not masked as in a bundle, since the real tools run, and an answer may pass one on."""
+    """Return the fields of a message that a model reads, masked.
+
+    Unlike in a bundle, tokens are kept: the real tools run, and an answer may pass a token on.
+    """
     return cast("JsonObject", masked_json(_select(_REQUEST_FIELDS, message)))
 
 

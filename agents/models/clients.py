@@ -75,12 +75,12 @@ def create_client(name: str) -> BaseChatModel:
 
 
 def silence_timeout() -> float:
-    """The value of ``TIMEOUT``. Raises ``ModelUnavailable``."""
+    """Read the model timeout, in seconds, from the environment. Raises ``ModelUnavailable`` if it is invalid."""
     return _read_variable(TIMEOUT, _SECONDS, 120, "seconds, such as 300")
 
 
 def configured_window() -> int | None:
-    """The value of ``WINDOW``. Raises ``ModelUnavailable``."""
+    """Read the context window, in tokens, from the environment. Raises ``ModelUnavailable`` if it is invalid."""
     return _read_variable(WINDOW, _TOKENS, None, "tokens, such as 32768")
 
 

@@ -20,7 +20,7 @@ _TEMPORARY = {408, 409, 425, 429}
 
 
 def is_temporary(error: BaseException) -> bool:
-    """Whether a retry may help. Countermand's own models say so themselves."""
+    """Return whether a model call may succeed if it is retried after this error."""
     if not isinstance(error, Exception):
         return False
     if isinstance(error, ApplicationError):

@@ -49,7 +49,7 @@ def grant_model(name: str, state_folder: Path) -> None:
 
 
 def model_grants_in(state_folder: Path) -> AbstractContextManager[None]:
-    """Respect the grants of a state folder; run the worker inside."""
+    """Return a context manager in which the state folder's model grants apply. Run the worker inside it."""
     return bound(_grant_folder, state_folder)
 
 

@@ -88,7 +88,7 @@ def _parse(number: int, message: BaseMessage | dict[str, Any]) -> BaseMessage:
 
 
 def _turns(messages: Iterable[BaseMessage]) -> list[tuple[str, list[BaseMessage]]]:
-    """What the user said, with the replies; without a greeting before the first message, or an unanswered last one."""
+    """Group messages into (user's text, replies), dropping an opening greeting and an unanswered last message."""
     turns: list[tuple[str, list[BaseMessage]]] = []
     for message in messages:
         if isinstance(message, HumanMessage):
@@ -100,7 +100,7 @@ def _turns(messages: Iterable[BaseMessage]) -> list[tuple[str, list[BaseMessage]
 
 
 class _References:
-    """The ids in the recorded results, each as a script's reference to where it first appeared."""
+    """Maps each id in the recorded results to a script reference (``{{tool[0].field}}``) to its first occurrence."""
 
     def __init__(self) -> None:
         self._by_value: dict[tuple[str, str | int], str] = {}
@@ -147,7 +147,7 @@ def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[tuple
 
 
 def _steps(replies: list[BaseMessage], references: _References) -> list[ScriptStep]:
-    """A turn's steps. It ends with exactly one answer without calls, as every agent's turn does."""
+    """Convert a turn's replies to script steps, which end with exactly one answer without calls."""
     steps: list[ScriptStep] = []
     tools: dict[str | None, str] = {}
     answer = ""

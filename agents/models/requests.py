@@ -1,4 +1,4 @@
-"""Requests to an agent's model: streamed, limited by silence and not by length, and with the model's fallbacks."""
+"""Sends streamed requests to an agent's model and its fallbacks. The timeout limits silence, not total duration."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ OnText = Callable[[str], Awaitable[None]]
 _Bound = Runnable[LanguageModelInput, AIMessage]
 
 MAX_NATIVE = 400_000
-"""Characters of an answer's native form."""
+"""The maximum characters of an answer's provider-specific (native) content; longer content is dropped."""
 
 _NATIVE = "countermand_native"
 """The key in ``additional_kwargs``. Its value is JSON text, since a provider's numbers may have no canonical form."""
@@ -41,7 +41,7 @@ _FORMAT = ("id", "model_provider", "model_name", "output_version")
 _Block = str | dict[str, Any]
 
 
-# The chat models in a configured model. Each needs a request of its own: its native content, its cache marks.
+# Unwraps a configured model into its chat models. Each needs its own request: native content and cache marks differ.
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def candidates_of(model: object) -> Iterator[Candidate]:
 
 @dataclass
 class ModelRequests:
-    """A model and its fallbacks."""
+    """Sends requests to a model, and to its fallbacks if it fails."""
 
     candidates: Sequence[Candidate]
 
@@ -174,7 +174,7 @@ async def _invoke(model: _Bound, messages: list[AnyMessage], seconds: float) -> 
 
 
 def with_native_content(normalized: ModelAnswer, answer: AIMessage, model: str) -> ModelAnswer:
-    """Attach to a normalized answer what normalizing dropped."""
+    """Attach the provider-specific content that normalization dropped, for later requests to the same model."""
     message = normalized.message
     extras = {key: value for key, value in answer.additional_kwargs.items() if key not in _NORMALIZED}
     changed = normalized.changed
@@ -195,7 +195,7 @@ def with_native_content(normalized: ModelAnswer, answer: AIMessage, model: str) 
 
 
 def restore_native_content(message: AnyMessage, model: str) -> AnyMessage:
-    """A message as this model receives it."""
+    """Return the message with its native content if ``model`` wrote it, and otherwise in its normalized form."""
     if _NATIVE not in message.additional_kwargs:
         return message
     native: str | None = message.additional_kwargs[_NATIVE].get(model)
@@ -203,7 +203,7 @@ def restore_native_content(message: AnyMessage, model: str) -> AnyMessage:
 
 
 def _is_valid(block: _Block, changed_calls: Collection[str]) -> bool:
-    """Whether a provider accepts a block back. Its client writes a changed call from the message's ``tool_calls``."""
+    """Return whether a content block can be sent back to its provider: it is not blank text or a rewritten call."""
     if isinstance(block, str):
         return bool(block.strip())
     if block.get("type") in _CALL_BLOCKS:

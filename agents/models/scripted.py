@@ -357,5 +357,5 @@ def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessag
 
 @lru_cache(maxsize=8)
 def _parse(text: str) -> tuple[ScriptStep, ...]:
-    """Cached, because every model call loads its script."""
+    """Parse a script's YAML. Cached, because every model call loads its script."""
     return _STEPS.validate_python(yaml.safe_load(text))

@@ -1,4 +1,4 @@
-"""One run of a served graph, as the client of its turn's saga. A turn has a further run after each wait or loss."""
+"""Runs a served graph as the client of its turn's saga. A turn starts a new run after each wait or lost worker."""
 
 import asyncio
 import contextvars
@@ -57,7 +57,7 @@ class Threads:
 
 
 class Run(ABC):
-    """Finds the checkpoint and the input of a run, and reports what the run has added to its conversation."""
+    """One run of a graph for a turn: finds its checkpoint and input, runs it, and returns the messages it added."""
 
     rebuilds_thread = False
     """Whether the graph has no state but its messages, so that the session's copy can replace a missing thread."""
@@ -110,12 +110,12 @@ class Run(ABC):
     async def _run_graph(
         self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
     ) -> RunOutput:
-        """Say how the run has ended. Raises if it was given up, or its saga could not be reached."""
+        """Run the graph and return how it ended. Raises if the run was abandoned, or its saga could not be reached."""
 
     async def _first_input(
         self, graph: ChatGraph, config: RunnableConfig, earlier: Sequence[AnyMessage], *, has_thread: bool
     ) -> dict[str, Any]:
-        """The user's message, after those that the thread lacks: turns that were rolled back, and notices."""
+        """Build a turn's input: the messages that the thread lacks (rolled-back turns, notices), then the user's."""
         turn, kept = self._turn, []
         if has_thread and isinstance(graph.channels["messages"], LastValue):
             kept = (await graph.aget_state(config)).values.get("messages", [])
@@ -173,7 +173,10 @@ class Run(ABC):
         return any(each.activity_id == self._activity_id for each in pending)
 
     def _is_given_up(self) -> bool:
-        """Whether a cancel came from a timeout or from the worker's exit, and not from the saga."""
+        """Mark the run as lost, unless the saga requested its cancellation, and return whether it is lost.
+
+        The other causes of a cancellation are a timeout and the worker's exit.
+        """
         reason = activity.cancellation_details()
         self._served.is_lost |= not (reason and reason.cancel_requested)
         return self._served.is_lost
@@ -194,7 +197,7 @@ class GraphRunner:
 
     @cached_property
     def has_breakpoints(self) -> bool:
-        """LangGraph takes any run that continues a thread for the permission to pass a breakpoint."""
+        """Whether the graph or a subgraph has a breakpoint, which any run that continues the thread would pass."""
         root: Any = self.graph
         graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
         return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
@@ -251,7 +254,7 @@ class _WrappedRun(Run):
             control=_Drain(self._runner, self._served),
             _wrapping=self._wrapping,
         )
-        # The graph's code must not take itself for an activity.
+        # An empty context hides the Temporal activity from the graph's code.
         task = asyncio.create_task(streaming, context=contextvars.Context())
         while not task.done():
             try:
@@ -275,7 +278,7 @@ class _WrappedRun(Run):
 
 
 def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
-    """What has to happen before a run can continue. A breakpoint has no interrupts."""
+    """Sort a run's interrupts into approvals, pending steps and questions. No interrupts means a breakpoint."""
     approvals: list[str] = []
     pending: list[PendingStep] = []
     questions = {} if interrupts else {"breakpoint": _question("The graph has reached a breakpoint. Continue?")}
@@ -294,7 +297,10 @@ def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
 
 
 def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
-    """The input that answers a thread's interrupts. A lost run may have used an answer, and asked something else."""
+    """Return the command that resumes the interrupts which have answers, or None if none has.
+
+    Answers match by interrupt id and value, since a lost run may have used one and then asked something else.
+    """
     resume = {interrupt.id: answers[key] for interrupt in interrupts if (key := _key(interrupt)) in answers}
     return Command(resume=resume) if resume else None
 

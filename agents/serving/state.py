@@ -1,4 +1,4 @@
-"""A graph's input from a conversation, and the conversation's next part from its state."""
+"""Converts between a conversation and a graph's state: builds the graph's input, and extracts its output."""
 
 import inspect
 import json
@@ -31,7 +31,7 @@ from countermand.saga.model.values import MAX_DEPTH, map_texts, violation, well_
 ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 
 _MESSAGES_BYTES, _VALUES_BYTES = 300_000, 100_000
-"""How much of its thread a turn's result shows. A payload holds 2 MB, and a session's also has its conversation."""
+"""The size limits for the messages and the other state values in a turn's result, which must fit a 2 MB payload."""
 
 _SHORTEST_TEXT = 200
 
@@ -46,7 +46,7 @@ def check_converses(graph: ChatGraph) -> None:
 
 
 def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | None:
-    """The fields that the graph's runtime context asks for by name."""
+    """Return the graph's runtime context: those of ``user_id``, ``tenant`` and ``principal`` that its schema has."""
     if graph.context_schema is None:
         return None
     known = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
@@ -54,7 +54,7 @@ def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | N
 
 
 def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessage]:
-    """A copy of the messages that follow the user's, in which long texts are cut. The thread has all of them."""
+    """Return copies of the messages after the user's, with long texts truncated. The thread keeps the originals."""
     messages = convert_to_messages(values.get("messages", ()))
     # A summary may have replaced the user's message.
     asked = [place for place, message in enumerate(messages) if message.id == message_id] or [
@@ -82,7 +82,7 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
 
 
 def compaction_of(values: Mapping[str, Any], earlier: Sequence[AnyMessage]) -> Compaction:
-    """Which of the session's earlier turns the thread has replaced with a summary in this turn."""
+    """Return the thread's summary and how many ``earlier`` messages it replaces; an empty ``Compaction`` if none."""
     summary, *rest = cast("list[AnyMessage]", convert_to_messages(values.get("messages") or [""]))
     if not (summary.additional_kwargs.get("lc_source") == "summarization" or is_notice(summary, Notice.SUMMARY)):
         return Compaction()
@@ -95,7 +95,7 @@ def compaction_of(values: Mapping[str, Any], earlier: Sequence[AnyMessage]) -> C
 
 
 def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
-    """The graph's output besides its messages, masked, and as far as it fits. Private state is not part of it."""
+    """Return the graph's output values other than messages, masked. Values that are too large are omitted."""
     shown: JsonObject = {}
     for key in graph.output_channels:
         if key != "messages" and values.get(key) is not None:
@@ -117,7 +117,7 @@ def _size(value: object) -> int:
 
 
 def as_chat_graph(graph: Any) -> ChatGraph:  # noqa: ANN401 - LangGraph's graphs have no common public type
-    """A compiled ``StateGraph`` as it is, or an entrypoint as the only node of one.
+    """Return a compiled ``StateGraph`` unchanged, or wrap an entrypoint as the only node of a new graph.
 
     Raises:
         CountermandError: The entrypoint does not take a text or messages.

@@ -35,14 +35,14 @@ from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.model.wording import as_one_line
 
 _FULL, _KEPT = 0.75, 0.2
-"""The shares of a window from which a conversation is summarized, and that its newest messages keep. Summaries are
-large and rare, since each one invalidates the provider's cache."""
+"""``_FULL`` is the share of the context window at which a conversation is summarized; ``_KEPT`` is the share of that
+limit kept as recent messages. Summaries are large and rare, since each one invalidates the provider's cache."""
 
 _MAX_TOKENS = MAX_CONVERSATION_BYTES // 8
-"""From here on a conversation is summarized whatever its model's window, so that its session can keep all of it."""
+"""The token count at which a conversation is summarized even if its model's window is larger, to fit its session."""
 
 _SHORT = 2_000
-"""Characters that are not worth a summary."""
+"""A transcript of up to this many characters is kept as it is, not summarized."""
 
 _SUMMARY = """\
 <conversation>
@@ -61,7 +61,7 @@ class TeamContext:
 
     Attributes:
         name: Identifies the turn in its thread.
-        instructions: By agent.
+        instructions: The system prompts, by agent name.
         model: Returns the model with a name.
         admit: Waits until the budgets cover an agent's next answer, and interrupts the run if that takes long.
         run_calls: Sends a message's calls to the saga, and interrupts the run if they take long.
@@ -82,7 +82,7 @@ class TeamContext:
 
 
 class _Progress(BaseModel):
-    """How far a turn is. ``invalid`` and ``finish`` are about its last answer; see ``Results`` for the flags."""
+    """A turn's progress. ``invalid`` and ``finish`` describe the model's last answer; see ``Results`` for the flags."""
 
     turn: str
     agent: str
@@ -156,7 +156,7 @@ class _Team(AgentMiddleware[Any, Any, Any]):
 
 
 class _Asking(AgentMiddleware[Any, Any, Any]):
-    """Makes the request itself, since only a stream's pieces show a call that LangChain has completed by guessing."""
+    """Calls the model directly: only the raw stream reveals a truncated call, which LangChain would complete."""
 
     @override
     async def awrap_model_call(self, request: ModelRequest[Any], handler: _Handler) -> ExtendedModelResponse[Any]:
@@ -224,7 +224,7 @@ async def _summary_of(transcript: str, model: ModelRequests) -> str:
 
 
 def _needs_reminder(progress: _Progress) -> bool:
-    """Whether an agent that ends its turn is asked once more to commit. Raises ``SagaFailed`` if it can't."""
+    """Return whether to remind the agent to commit. Raises ``SagaFailed`` if the model can't finish the task."""
     finish = progress.finish
     if not progress.is_uncommitted or (progress.may_wait and finish is Finish.COMPLETE):
         return False

@@ -43,11 +43,11 @@ from countermand.saga.model.usage import ModelBudgets
 from countermand.tools.langchain.saga_tool import SCOPE
 
 _LONGEST_WAIT = 5.0
-"""Seconds after which a run no longer waits for its saga, and frees a slot of its worker that calls may need."""
+"""Seconds that a run waits for its saga before it stops, to free a worker slot that tool calls may need."""
 
 
 class TeamRunner:
-    """What the runs of teams share in one worker. Its arguments are those of ``CountermandPlugin``."""
+    """Runs the turns of teams in one worker, and caches their models. Takes the arguments of ``CountermandPlugin``."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class TeamRunner:
 
 
 class _ActivityEngine(Engine):
-    """The loop and the client of the running activity."""
+    """An engine that uses the event loop and the Temporal client of the running activity."""
 
     def __init__(self, runner: TeamRunner) -> None:
         tools = runner.served
@@ -98,7 +98,7 @@ class _Stopped(Exception):
 
 
 class _TeamRun(Run):
-    """Leaves it to the turn's workflow to end the saga, so that it holds no slot that an undo may need."""
+    """A run of a team's graph. The turn's workflow ends the saga, so the run holds no slot that an undo may need."""
 
     rebuilds_thread = True
 

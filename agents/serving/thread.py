@@ -36,7 +36,7 @@ from countermand.saga.model.types import Effect
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope
 
 _TRUSTED_FOR = HEARTBEAT_TIMEOUT.total_seconds() / 2
-"""Seconds for which a run that is known to be its turn's current one can't have been given up."""
+"""Seconds after Temporal confirms that a run is current during which the run can't have timed out."""
 
 _QUIET = 1.0
 """Seconds without a write after which no checkpoint is on its way, as in a subgraph with ``durability="exit"``."""
@@ -45,14 +45,14 @@ TURN = "countermand_turn"
 """The entry of a checkpoint's metadata that names the turn which has written it."""
 
 _DECISIONS = "countermand_decisions"
-"""The entry that has the model decisions which the saga did not have yet, for the run that continues a lost one."""
+"""The metadata entry with the model decisions not yet sent to the saga, so that they survive a lost run."""
 
 
 # What must be durable, and in which order, for another run to continue a lost one.
 
 
 class WriteAhead(BaseCallbackHandler):
-    """Keeps three rules for a served run.
+    """Orders a served run's tool calls and checkpoint writes, so that another run can safely continue it.
 
     - A tool with an effect starts only once the checkpoint that has chosen it is stored. LangGraph's own
       ``durability="sync"`` would fail in a subgraph with ``checkpointer=False``.
@@ -61,8 +61,8 @@ class WriteAhead(BaseCallbackHandler):
     - A run that has failed or was given up writes nothing. Its graph may have taken that error for a tool's answer.
 
     Args:
-        transaction: The run's.
-        served: The run.
+        transaction: The run's transaction.
+        served: The run's status: whether it is lost, and which undeclared tools it has called.
         is_current: Asks Temporal whether the run is still its turn's current one.
     """
 
@@ -94,7 +94,7 @@ class WriteAhead(BaseCallbackHandler):
                     raise CountermandError(f"{name} was not run, because its run has failed or was given up")
 
     def has_read(self, namespace: str, checkpoint_id: str) -> None:
-        """Note that a graph or subgraph has checkpoints, and which of them is stored."""
+        """Record that a checkpoint was read from this namespace, so that tools need not wait for it to be stored."""
         with self._written:
             self._stored[namespace].add(checkpoint_id)
 
@@ -119,7 +119,10 @@ class WriteAhead(BaseCallbackHandler):
             self.may_write()
 
     def may_write(self) -> bool:
-        """Send the news, if there are any, and say whether the run may write. It blocks."""
+        """Return whether the run may write: it is not lost and has not failed. Blocks.
+
+        If it may, first send the saga any changes in refusals, untrusted reads and undeclared tools.
+        """
         transaction, served = self._transaction, self._served
         with self._lock, self.lost_in_outage():
             if (now := time.monotonic()) > self._confirmed + _TRUSTED_FOR and not served.is_lost:
@@ -136,7 +139,10 @@ class WriteAhead(BaseCallbackHandler):
 
     @contextmanager
     def lost_in_outage(self) -> Generator[None]:
-        """Leave the turn to another run if a server fails. No run could store a state that is not serializable."""
+        """Fail the transaction on an error in the block, and mark the run as lost, so that another run takes over.
+
+        A ``TypeError`` or ``ValueError`` does not mark it: no run could store a state that is not serializable.
+        """
         try:
             yield
         except Exception as error:

@@ -1,4 +1,4 @@
-"""A batch whose file was corrected or extended: which lines to run, and which are already placed.
+"""Amends a batch from a corrected or extended file: which lines to run, and which may already have effects.
 
 A line never changes its place in the batch, so the ids of its sagas don't change either. Lines that a file leaves out
 keep their places; lines that it adds come last.
@@ -144,7 +144,7 @@ def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
 
 
 class Duplicates(NamedTuple):
-    """Lines that another batch has placed, or may still place."""
+    """Lines that another batch has run with effects, or may still run."""
 
     batch: str
     lines: tuple[Line, ...]

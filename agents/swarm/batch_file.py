@@ -96,7 +96,7 @@ def parse_object(line: str) -> Record:
 
 
 def find_invalid_character(text: str) -> str | None:
-    """The first invalid character of a text, and how to fix it; None if all are valid."""
+    """Return an error message about the first invalid character of a text; None if all are valid."""
     match = _INVALID.search(text)
     if match is None:
         return None
@@ -178,7 +178,7 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
         pack: Has the models that a line may name, and perhaps a record with the fields of a line.
         name: The file's name.
         encoding: Its encoding, unless it begins with a byte order mark.
-        prompt: Makes a request of any fields, as in ``Refund order {order_id}``. Only ``id`` keeps its own meaning.
+        prompt: A template for each request, as in ``Refund order {order_id}``. Only the ``id`` field stays special.
 
     Raises:
         BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV rows are unclear.
@@ -276,7 +276,7 @@ class _Parser:
                 self._parse_line(number, {**record}, strict=False)
 
     def _header(self, row: list[str], place: str) -> list[str]:
-        """The names of the columns. Spreadsheets export empty columns without a name."""
+        """Validate the header row and return its column names. Empty names are allowed: spreadsheets export them."""
         header = [*map(_field_name, row)]
         for field in self._in_prompt:
             if field not in header:
@@ -292,7 +292,7 @@ class _Parser:
         return header
 
     def _is_readable(self, number: int, line: str) -> bool:
-        """Refuse a line that could not be decoded, or is too long."""
+        """Return whether a line was decoded and is within the size limit. If not, record it as a bad line."""
         try:
             size = len(line.encode())
         except UnicodeEncodeError as error:
@@ -304,7 +304,7 @@ class _Parser:
         return size <= MAX_LINE_BYTES
 
     def _with_prompt(self, number: int, record: Record, prompt: str) -> Record | None:
-        """The line that a prompt makes of a record; None if a value is missing, which could change its meaning."""
+        """Fill the prompt from a record. If a value is missing or ambiguous, record a bad line and return None."""
         values = {_field_name(field): value for field, value in record.items()}
         if len(values) < len(record):
             self._refuse(number, "line", "the names of two fields differ only in case or spaces: rename one")
@@ -349,7 +349,7 @@ class _Parser:
         )
 
     def _has_valid_text(self, number: int, record: Record) -> bool:
-        """Refuse a line with invalid characters in its names or values; an invalid name is not shown."""
+        """Return whether a record's names and values have only valid characters. If not, record a bad line."""
         for field, value in record.items():
             if why := find_invalid_character(field):
                 self._refuse(number, "line", f"in a field's name, {why}")
@@ -363,7 +363,7 @@ class _Parser:
         self._bad.append(BadLine(number=number, field=field[:80], reason=" ".join(reason.split())[:300]))
 
     def _distinct(self) -> list[Line]:
-        """One line per id. If lines with the same id differ, it is unclear which is intended, so none is run."""
+        """Return one line per id. Lines that share an id but differ are all refused, since the intent is unclear."""
         by_id: dict[str, list[Line]] = {}
         for line in self._lines:
             by_id.setdefault(line.id, []).append(line)

@@ -53,7 +53,7 @@ class SwarmConflict(CountermandError):
 
 
 class AlreadyPlaced(SwarmConflict):
-    """Corrected lines that already had their effects; ``refused`` has them."""
+    """A corrected file changes lines that may already have effects; ``refused`` lists them."""
 
     def __init__(self, refused: tuple[BadLine, ...]) -> None:
         super().__init__("; ".join(f"line {line.number}: {line.reason}" for line in refused))
@@ -80,7 +80,7 @@ def check_batch_id(batch_id: str) -> None:
 async def batch_of_request(
     client: Client, key: str, lines: Sequence[Line], *, application: str, principal: Principal
 ) -> str:
-    """The id of the batch that an idempotency key names. Unlike a batch with a name, it can't be corrected.
+    """Return the batch id for an idempotency key. Unlike a named batch, such a batch can't be corrected.
 
     Raises:
         IdempotencyError: The key was used for other lines.
@@ -238,7 +238,7 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
 
 
 async def _report_late_rollbacks(client: Client, known: SwarmStatus) -> int:
-    """Bring a running swarm up to date; returns how many more lines it can retry."""
+    """Signal a running swarm which lines finished rolling back after they ended, and return how many did."""
     rollbacks, handle = await find_late_rollbacks(client, known), handle_of(client, known.batch.id)
     for first in range(0, len(rollbacks), ENDED_PER_QUERY):
         await handle.signal(Swarm.rolled_back, rollbacks[first : first + ENDED_PER_QUERY])
@@ -262,7 +262,7 @@ async def _amendment(client: Client, known: SwarmStatus | SwarmState, lines: Seq
 
 
 async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment) -> bool:
-    """End a paused swarm if the file changes its lines; returns False if it doesn't.
+    """Cancel a paused swarm if the file changes its lines, and return whether it was cancelled.
 
     Raises:
         SwarmConflict: The file changes the lines, but the swarm is running.
@@ -286,7 +286,7 @@ async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment
 
 
 async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Amendment) -> SwarmState:
-    """A terminated swarm's state, with the ends that it did not record of lines that are now corrected or withdrawn.
+    """Return a terminated swarm's state, adding the outcomes it missed for lines now corrected or withdrawn.
 
     The sagas of all other lines are found by their ids when the swarm is resumed.
 

@@ -173,7 +173,7 @@ def _pages(batch_id: str, lines: Iterable[Line]) -> Iterator[Page]:
 
 
 class LineEnd(Frozen):
-    """How a line ended. ``taken`` includes what was returned later."""
+    """How a line ended, and the money it moved. ``taken`` is the gross amount, before ``returned`` is subtracted."""
 
     state: Ending
     taken: Amounts = Field(default={})
@@ -191,7 +191,7 @@ def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
 
 
 def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
-    """What a saga took, and what it returned of that; tools declare how they move money.
+    """Return the money that a saga took and the money that it returned, by its tools' ``money`` declarations.
 
     A capture without a known result took the held amount if its undo had something to refund. If the refund of a
     capture failed, the undo of its hold may still have returned the money.
@@ -258,7 +258,7 @@ async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
 
 @activity.defn(name="read_end")
 async def read_end(saga_id: str) -> LineEnd:
-    """How a line ended that an earlier run of the swarm started; fails, to be retried soon, while its saga runs."""
+    """Return the outcome of a line that an earlier swarm run started. Raises a retryable error while its saga runs."""
     end = await end_if_closed(activity.client(), saga_id)
     if end is None:
         raise ApplicationError(f"{saga_id} is still running", next_retry_delay=timedelta(milliseconds=500))

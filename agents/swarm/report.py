@@ -357,7 +357,7 @@ async def read_start_state(client: Client, batch_id: str) -> SwarmState | None:
 
 
 async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -> list[LateRollback]:
-    """The lines that ended with residuals, of which nothing remains by now."""
+    """Return the attempts that ended with an unfinished rollback, and have been undone completely since."""
     last = (await read_ended_attempts(client, known)).last()
     unsettled = [attempt for attempt in last.values() if attempt.state in _UNSETTLED]
     lines = await if_found(load_lines(client, known.batch)) if unsettled else None
@@ -377,5 +377,5 @@ async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -
 
 
 async def up_to_date(client: Client, known: SwarmState) -> SwarmState:
-    """The state of a swarm that is not running, with its late rollbacks."""
+    """Return a stopped swarm's state, updated with the rollbacks that finished after their lines had ended."""
     return known.after(await find_late_rollbacks(client, known))

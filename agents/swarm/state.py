@@ -21,7 +21,7 @@ from countermand.agents.turn.messages import LineWait
 from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 LISTED = 1_000
-"""How many attempts are written as a plain list, which is readable in Temporal's web UI."""
+"""Up to this many attempts are serialized as a list, readable in Temporal's web UI; more are compressed."""
 
 _LETTERS = {
     Ending.COMMITTED: "c",
@@ -42,7 +42,7 @@ MAX_CONCURRENCY = 500
 """Sagas at once; the server allows a workflow 2,000 pending children."""
 
 MAX_PENDING = 1_000
-"""Lines that wait for a provider without counting against the concurrency."""
+"""The most lines that may wait for a provider without counting against the concurrency."""
 
 MAX_ATTEMPTS = 300_000
 """The most attempts at a batch's lines, over all retries; their states have to fit into a payload of 2 MB."""
@@ -200,7 +200,7 @@ class SwarmState(Frozen):
         return [place for place, state in last if state in _WITHOUT_EFFECT and place not in withdrawn]
 
     def after(self, rollbacks: Iterable[LateRollback]) -> Self:
-        """The state with these attempts as compensated; those that already are don't count again."""
+        """Return the state with these attempts marked as compensated and their refunds added, each at most once."""
         refunds = {rollback.attempt: rollback.returned for rollback in rollbacks}
         if not refunds:
             return self

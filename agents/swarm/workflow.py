@@ -104,13 +104,13 @@ class Swarm:
 
     @workflow.signal(name="countermand.rolled_back")
     def rolled_back(self, rollbacks: list[LateRollback]) -> None:
-        """Record that nothing remains of lines that had ended with residuals."""
+        """Mark attempts as compensated whose rollback finished after they had ended."""
         state = self._state().after(rollbacks)
         self._ended, self._returned = state.ended, Counter(state.returned)
 
     @workflow.signal(name=LINE_WAITS)
     def line_waits(self, saga: str, wait: LineWait | None) -> None:
-        """A line begins or ends to wait for a provider."""
+        """Record that a line waits for a provider, which frees its concurrency slot. None ends the wait."""
         if wait is None:
             self._pending.pop(saga, None)
         elif len(self._pending) < MAX_PENDING:

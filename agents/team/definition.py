@@ -234,14 +234,14 @@ def builtins_of(agent: Agent) -> Mapping[str, type[BaseModel]]:
 
 
 def as_caller(agent: Agent) -> Caller:
-    """An agent as the guard sees it."""
+    """Return the policy guard's view of an agent: its name, the tools that it may call, and its limits."""
     return Caller(
         agent.name, (*agent.tools, *builtins_of(agent), *(TRANSFER + name for name in agent.handoffs)), agent.limits
     )
 
 
 def builtin_args(name: str, agent: Agent) -> type[BaseModel] | None:
-    """The arguments of a built-in tool of this agent; None if it has no such tool."""
+    """Return the arguments model of one of the agent's built-in tools; None if it has no such tool."""
     if name.removeprefix(TRANSFER) in agent.handoffs and name.startswith(TRANSFER):
         return Transfer
     return builtins_of(agent).get(name)
@@ -269,7 +269,7 @@ class _WithoutTitles(GenerateJsonSchema):
 
 @cache
 def _schema(args: type[BaseModel]) -> str:
-    """Cached, because creating a schema takes a millisecond; as text, because clients may modify their input."""
+    """Return a tool's argument schema as JSON. It is cached as text, because clients may modify a dict."""
     schema = args.model_json_schema(schema_generator=_WithoutTitles)
     # They only repeat the tool's name and description, in every request.
     return json.dumps({key: value for key, value in schema.items() if key not in {"title", "description"}})

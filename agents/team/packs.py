@@ -61,7 +61,7 @@ class SimulatorState(Frozen):
 
     Attributes:
         faults: The available faults.
-        held: What the providers hold, in words by kind; an empty text means nothing.
+        held: A description of what the providers currently hold, by kind; empty if they hold nothing of that kind.
     """
 
     faults: tuple[FaultSwitch, ...]
@@ -73,11 +73,11 @@ class Simulator(Protocol):
 
     @property
     def replies(self) -> Mapping[str, str]:
-        """What a visitor may answer with one click, by the last tool that a turn has called."""
+        """Suggested one-click replies for the user, by the name of the last tool that a turn has called."""
         ...
 
     async def read(self) -> SimulatorState:
-        """The state now."""
+        """Return the current faults and what the providers hold."""
         ...
 
     async def switch(self, fault: str, *, on: bool) -> None:
@@ -150,7 +150,7 @@ class Pack(Toolset):
                 self._simulator = self._simulator or pack._simulator  # noqa: SLF001 - of this class
 
     def add_models(self, team: Team) -> None:
-        """Serve the models that a team's agents have as objects. Raises ``ToolDeclarationError`` for a name in use."""
+        """Register the model objects of a team's agents. Raises ``ToolDeclarationError`` for a name in use."""
         self.models = _merged("models", self.models, team.configured_models)
 
     def simulator_for(self, team: Team, url: str) -> Simulator | None:
@@ -196,7 +196,7 @@ def load_tools(names: str = "") -> Pack:
 
 
 def import_named(name: str, source: str, *, local: bool = True) -> object:
-    """The object ``module:attribute``. Raises ``ToolDeclarationError``, which says that ``source`` has named it."""
+    """Import and return ``module:attribute``. Raises ``ToolDeclarationError``, citing ``source`` as its origin."""
     if local and str(Path.cwd()) not in sys.path:
         # As with ``python -m``, a module can be in the current folder.
         sys.path.append(str(Path.cwd()))

@@ -26,7 +26,7 @@ class Ending(StrEnum):
 
     @property
     def placed(self) -> bool:
-        """Whether effects of the turn may remain, so that it must not run again."""
+        """Whether effects of the turn may remain, in which case it must not run again."""
         return self not in {Ending.NO_EFFECT, Ending.COMPENSATED}
 
 

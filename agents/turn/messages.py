@@ -1,4 +1,4 @@
-"""What goes into a turn and what comes out: its start input, its result, and the words for a rollback."""
+"""A turn's start input and result, and the texts that describe a rollback to the user."""
 
 import asyncio
 from contextlib import suppress
@@ -42,7 +42,7 @@ class ThreadState(Frozen):
 
     Attributes:
         checkpoint: The checkpoint's id; empty before the first turn.
-        digest: That of the checkpoint's copy in the cache.
+        digest: The digest of the checkpoint's copy in the cache.
         messages: How many of the conversation's messages the checkpoint has seen.
         values: The graph's output besides its messages, as far as it fits into 100 kB.
     """
@@ -58,7 +58,7 @@ InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == Thre
 
 
 class Relay(Frozen):
-    """The ids of a turn's own workflow and of its saga, where that may outlive the turn, or ``continues`` already."""
+    """The workflow ids of a turn and of a saga that may outlive it. ``continues`` means an earlier turn began it."""
 
     turn: str
     saga: str
@@ -156,13 +156,13 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 
 def describe_rollback(report: SagaReport) -> str:
-    """What happened, for the user; not written by the model, which may be what failed."""
+    """Describe a rollback for the user. The text is built from the report, since the model may be what failed."""
     outcome, nothing_left = _outcome(report)
     return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
 
 
 def _outcome(report: SagaReport) -> tuple[str, str]:
-    """The outcome of the steps; and, if none is in effect, the sentence that says so."""
+    """Return the rollback's description, and a closing sentence that is empty unless no effect remains."""
     why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
     cause = as_one_line(why).rstrip(".")
     left = "; ".join(residual.for_customer().message for residual in report.residuals)
@@ -181,15 +181,15 @@ def _outcome(report: SagaReport) -> tuple[str, str]:
 
 
 def describe_settlement(report: SagaReport) -> str:
-    """How a rollback continued after its turn, for the user."""
+    """Describe for the user how a rollback continued after its turn had ended."""
     return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
 
 
-# A line tells its swarm while it waits for a provider, so that another line can have its place.
+# A batch line signals its swarm while it waits for a provider, so that another line can use its concurrency slot.
 
 
 class LineWait(Frozen):
-    """What a line waits for. Its saga's report has the rest."""
+    """The message and the deadline of the pending step that a batch line waits for."""
 
     message: str
     deadline: datetime

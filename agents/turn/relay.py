@@ -16,7 +16,7 @@ from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 
 _FIRST_CHECK = timedelta(seconds=5)
-"""Until it checks that the saga was not terminated; the pauses double."""
+"""The delay before the first check that the saga was not terminated; it doubles after each check."""
 
 
 @workflow.defn(name="RelayedTurn")
@@ -28,7 +28,7 @@ class RelayedTurn:
 
     @workflow.run
     async def run(self, request: TurnInput) -> TurnResult:
-        """Raises ``ApplicationError`` if the saga was terminated."""
+        """Pass the message to its saga and return the result. Raises ``ApplicationError`` if that was terminated."""
         if request.relay is None:
             raise ApplicationError("this turn names no saga", non_retryable=True)
         await uninterrupted(self._relay(request, request.relay))

@@ -61,7 +61,7 @@ class Calls(WithDecisions):
     """The calls of a model's message.
 
     Attributes:
-        no: Counts the turn's messages with calls from 0. One that is sent again gets its first results.
+        no: The message's index among the turn's messages with calls. A resent message gets its original results.
         invalid: Why calls can't be run, by their ids.
     """
 
@@ -89,7 +89,7 @@ class Results(Frozen):
 
 
 class TeamTurn:
-    """One turn. Its saga's main task makes the calls, so that a cancel or a failure stops them before the rollback."""
+    """Runs the tool calls of one team turn, in the saga's main task, so that they stop before a rollback starts."""
 
     def __init__(self, turn: TurnInput, guard: Guard, dry_run: DryRun | None) -> None:
         self._turn, self._guard, self._dry_run = turn, guard, dry_run
@@ -121,7 +121,7 @@ class TeamTurn:
         return self._open_for if can_wait else None
 
     def take(self, message: Calls) -> None:
-        """Accept a message. Raises ``SagaFailed`` if its model does not know of the turn's earlier calls."""
+        """Queue a message's calls, unless it was resent. Raises ``SagaFailed`` on a conflict with earlier ones."""
         if message.no == len(self._sent) and not self.has_calls:
             self._sent.append(message)
         elif message.no >= len(self._sent) or self._sent[message.no].calls != message.calls:
@@ -242,13 +242,13 @@ class MessageCalls:
             return refusal_message(request, f"{refusal}{self._advice(name) if refusal.rule == 'schema' else ''}")
 
     def _advice(self, name: str) -> str:
-        """How to correct invalid arguments. Without it, a small model takes the error for the end of its task."""
+        """Return a hint to retry with valid arguments. Without it, a small model gives up after the error."""
         model = served_tools()[name].args if name in self.agent.tools else builtin_args(name, self.agent)
         required = ", ".join(model.model_json_schema().get("required", ())) if model else ""
         return f". Next, call {name} again, with {required or 'corrected arguments'}."
 
     def _check_form(self, call: ModelCall) -> None:
-        """The rules for a message as a whole."""
+        """Raise ``PolicyRefused`` if the call is malformed, follows the commit, or its message breaks a limit."""
         if len(self.calls) > MAX_CALLS:
             raise PolicyRefused("bound", f"a message may contain at most {MAX_CALLS} calls; make fewer")
         if invalid := self.invalid.get(call["id"] or ""):
@@ -290,7 +290,7 @@ class MessageCalls:
 
 
 def _depends_on(action: _Action, refused: ModelCall) -> bool:
-    """Whether a call must wait until the model has seen the refusal of an earlier one in its message."""
+    """Return whether to skip ``action`` because it may depend on an earlier, refused call of the same message."""
     if not isinstance(action, Admitted):
         # A commit or a handover relies on everything before it.
         return not isinstance(action, ToolMessage)

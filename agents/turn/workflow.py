@@ -1,4 +1,4 @@
-"""``GraphTurn``: one or several turns, or a line of a batch, that a team or an application's graph answers."""
+"""``GraphTurn``: the saga workflow that runs a team or an application's graph for chat turns or a batch line."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ from countermand.saga.policy.limits import SessionState, irreversible_steps_if_w
 RUN_GRAPH = "run_graph"
 
 INTERRUPT = "interrupt"
-"""The approval rule of a graph's interrupts, and the tool of those that are not about a call."""
+"""The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
 
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
@@ -72,7 +72,7 @@ class Question(Frozen):
 
 
 class Waits(Frozen):
-    """What a run has stopped for; nothing if its worker is about to exit.
+    """What a stopped run is waiting for. It is empty if the run stopped because its worker is exiting.
 
     Attributes:
         approvals: The ids of its calls' requests for approval.
@@ -92,9 +92,9 @@ class RunInput(Frozen):
 
     Attributes:
         name: Identifies the turn in its thread, even if an earlier conversation had the same id.
-        client: Counts the runs of the saga, which takes requests only from the last one.
+        client: The run's number within the saga, which accepts requests only from the latest run.
         checkpoint: Where the turn's last run has stopped. It is empty for the first run, and None after a loss.
-        answers: To the ``questions`` of that run.
+        answers: The answers to the previous run's ``questions``.
         has_waited: Whether the run directly follows a wait.
         has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
     """
@@ -143,9 +143,9 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
 
 @workflow.defn(name="GraphTurn", sandboxed=False)
 class GraphTurn(ApplicationSaga):
-    """Starts its own clients: activities run the graph, which drives this saga.
+    """A saga that runs its own graph, in activities; each such run drives the saga as its client.
 
-    A run ends when it has to wait, and another one continues from its checkpoint; so does one after a lost worker.
+    When a run has to wait or loses its worker, a new run continues from the last checkpoint.
     """
 
     @workflow.init
@@ -192,7 +192,7 @@ class GraphTurn(ApplicationSaga):
     def _record(self, request: WithDecisions) -> None:
         super()._record(request)
         self._requests += 1
-        # The checkpoints are not set back, and Temporal repeats the requests that followed the point of the reset.
+        # A workflow reset does not rewind the checkpoints, and Temporal reapplies the requests after the reset point.
         if self._end is None and first_reached_after_reset(f"request {self._requests}"):
             self._stop(Cause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be"))
 
@@ -214,7 +214,7 @@ class GraphTurn(ApplicationSaga):
         finally:
             self._give_up("the turn has ended")
             if self._team is not None:
-                # A whole order needs no person only because its model did not get to say "commit".
+                # If the task is known to be complete, the saga commits even though the model never called commit.
                 self._saga.expect_irreversible(irreversible_steps_if_whole(self._guard.policy, self._saga.steps))
 
     async def _take_turn(self) -> None:
@@ -293,7 +293,7 @@ class GraphTurn(ApplicationSaga):
         )
 
     async def _wait_for(self, waits: Waits) -> JsonObject:
-        """Wait until another run can get further, and return the answers for it."""
+        """Wait until the graph can continue, and return the answers to its questions, if it asked any."""
         if waits.questions and self._turns.current.dry_run:
             self._give_up("the graph asks a person, and a dry run waits for no answer")
             return {}
@@ -317,7 +317,7 @@ class GraphTurn(ApplicationSaga):
         return self._questions[identity][2]
 
     async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
-        """The value that resumes an interrupt: a person's words, or decisions as LangChain's middleware reads them."""
+        """Wait for the decisions and return the resume value: a person's answer, or LangChain review decisions."""
         decisions = [await decision for decision in asked]
         if [question.tool.options["name"] for question in questions] != [INTERRUPT]:
             return {"decisions": [_as_review(decision) for decision in decisions]}
@@ -388,7 +388,7 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
 
 
 class SagaTurns:
-    """The saga's side of ``RelayedTurn``, for teams and for graphs."""
+    """Receives a saga's messages from ``RelayedTurn`` workflows, and signals the results back to them."""
 
     def __init__(self, saga: Executor, first: TurnInput) -> None:
         self.current = self._latest = first
@@ -446,7 +446,7 @@ class _Sent(BaseModel):
 
 
 async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
-    """The usage by model, in the newest run; empty if no model was called, or the workflow does not exist."""
+    """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
     runs: set[int] = set()
     decisions: dict[str, ModelDecision] = {}

@@ -1,4 +1,4 @@
-"""Batches from Python."""
+"""Validates and runs the batches of ``Countermand.run_batch``."""
 
 import io
 import json
@@ -18,7 +18,7 @@ from countermand.saga.model.types import JsonObject
 
 
 def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence[Line]:
-    """Check lines like those of a file. Raises ``BatchInvalid`` if any is invalid."""
+    """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid."""
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
     if isinstance(given, Path):

@@ -51,7 +51,7 @@ class TransactionBlock:
 
     @property
     def refusals(self) -> list[str]:
-        """One message for each refused call. A saga commits without these if it has alternatives, or may continue."""
+        """One message for each refused call, even if the saga could commit without that call."""
         return self._transaction.memo.refusals()
 
     @property
@@ -109,7 +109,7 @@ class TransactionBlock:
             _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait(), error)
 
     def _leave(self, error: BaseException | None) -> bool:
-        """Returns whether the transaction ends with this block."""
+        """Restore the enclosing scope. Return True if this is the outermost block, which must end the transaction."""
         transaction = self._transaction
         if block_scope.get() is not self._scope:
             transaction.fail(
@@ -130,7 +130,7 @@ class TransactionBlock:
 
 
 def _conclude(finished: Finished, error: BaseException | None) -> None:
-    """Raise unless the saga has committed or waits. A cancellation, and an error before any step, pass unchanged."""
+    """Raise if the saga failed or rolled back. A cancellation, or an error before any step, propagates unchanged."""
     if error is None and finished.report is None and finished.failure is not None:
         raise finished.failure
     if (

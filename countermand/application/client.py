@@ -1,4 +1,4 @@
-"""``Countermand``: an application's sagas."""
+"""``Countermand``: the entry point through which an application runs its graphs and code as sagas."""
 
 # ruff: noqa: PLC0415 - chats, batches and plans are imported on first use: an application that only guards its own
 # graph would otherwise take twice as long to start.
@@ -242,7 +242,7 @@ class Countermand:
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
             idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
                 the first; after a complete rollback, they are made again.
-            dry_run: Calls with effects are judged, but return made-up results. The report's ``plan`` lists them.
+            dry_run: Calls with effects are checked, but return made-up results. The report's ``plan`` lists them.
 
         Raises:
             IdempotencyError: The block makes other calls than the one that has committed with its key.
@@ -294,7 +294,7 @@ class Countermand:
         return team
 
     def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
-        """Return the team that ``serve`` would return, and leave its turns to the processes that serve the graph."""
+        """Return the team that ``serve`` would return, without serving the graph in this process."""
         served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
         options = wrapping.options if wrapping else TransactionOptions()
         policy, budgets = policy or options.policy or Policy(), options.budgets or ModelBudgets()

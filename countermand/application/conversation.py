@@ -12,7 +12,7 @@ from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.messages import TurnResult
 
 _LOOK_EVERY = 2.0
-"""Seconds between looks for calls that wait for a person or a provider."""
+"""Seconds between polls for calls that wait for a person or a provider."""
 
 
 class Conversation:

@@ -45,11 +45,11 @@ _CONCURRENT_CALLS = 10_000
 
 @dataclass(frozen=True, kw_only=True)
 class Role:
-    """How a process serves; ``countermand worker`` changes it. See ``serving`` for the other attributes.
+    """The options of a process's workers, which ``countermand worker`` sets. See ``serving`` for the other attributes.
 
     Attributes:
-        is_worker: Other workers take over after it, so its exit does not wait for the rollbacks of dead processes.
-        shared_tools: With these, it also serves the task queue of the settings, which has the janitor.
+        is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
+        shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
 
     is_worker: bool = False
@@ -61,10 +61,10 @@ class Role:
 
 
 class ApplicationEngine(Engine):
-    """Has its own loop, so that leases and undos continue while the application blocks, or between its loops.
+    """Runs an application's workers on a background event loop, so leases and undos continue while its code blocks.
 
-    Its ``own_queue`` has no version, since Temporal limits the queues of one; a saga of any build reaches it. It has no
-    ``environment`` if the application has a name.
+    ``own_queue``, the task queue for this process's calls, is unversioned: Temporal limits the queues per version, and
+    sagas of any build must reach it. ``environment`` is empty if the application has an explicit name.
 
     Attributes:
         deployment: The version of its workers, if it has a build id.
@@ -122,7 +122,7 @@ class ApplicationEngine(Engine):
         self._thread.start()
         # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
         vars(threading)["_register_atexit"](self.close)
-        # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
+        # Connect early, while the model responds, and resume the rollbacks that an earlier process has left.
         self.submit(self.client())
 
     @property
@@ -229,7 +229,7 @@ class ApplicationEngine(Engine):
 
 
 class Engines:
-    """The engines of a process. A script that is run again and again, as by Streamlit, keeps using one of them."""
+    """The registry of a process's engines. It lets a script that is rerun, as by Streamlit, reuse its engine."""
 
     def __init__(self) -> None:
         self._running: dict[ApplicationEngine, tuple[object, Sequence[object]]] = {}
@@ -238,7 +238,7 @@ class Engines:
     def acquire(
         self, owner: object, key: object, parts: Sequence[object], start: Callable[[], ApplicationEngine]
     ) -> ApplicationEngine:
-        """The engine with an equal ``key`` and the very same ``parts``, or else a new one."""
+        """Add ``owner`` to the engine with an equal ``key`` and identical ``parts``, or to a new one, and return it."""
         key = (key, *map(id, parts))
         with self._lock:
             self._running = {engine: made_of for engine, made_of in self._running.items() if engine.running}
@@ -256,7 +256,7 @@ class Engines:
 
 
 async def _check_namespace(client: Client) -> None:
-    """A workflow that sets an unknown search attribute would hang."""
+    """Raise if the namespace lacks the sagas' search attributes: a workflow that sets an unknown one would hang."""
     try:
         await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
     except RPCError as error:

@@ -33,7 +33,7 @@ class _Project(BaseModel):
 
 
 def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
-    """The application that a command names, its graph unless the name is that of a ``Countermand``, and their name.
+    """Import what a command names. Return the application, its graph (None if a ``Countermand`` is named) and a name.
 
     Args:
         chosen: ``module:attribute``, ``file.py:attribute``, a name in ``./langgraph.json``, or the path of such a file
@@ -75,7 +75,7 @@ def _look_up(chosen: str) -> str:
 
 
 def _prepare_current_folder() -> None:
-    """Give the application the same variables, such as its model's key, however a command names it."""
+    """Load the environment variables of ``./langgraph.json``, or of ``.env`` if there is no such file."""
     if _PROJECT.is_file():
         _prepare_project(_PROJECT)
     else:
@@ -102,7 +102,7 @@ def _prepare_project(file: Path) -> _Project:
 
 
 def _module_at(file: Path) -> str:
-    """Make a file importable under the name that its package gives it."""
+    """Put the root of a file's package on ``sys.path``, and return the file's module name."""
     if not file.is_file():
         raise CountermandError(f"{file} does not exist")
     root = next(folder for folder in file.parents if not (folder / "__init__.py").exists())

@@ -1,4 +1,4 @@
-"""The name of an application, and the ids that its code passes in."""
+"""Derives an application's default name, and validates the ids that its code passes in."""
 
 import hashlib
 import re
@@ -15,6 +15,6 @@ def checked_id(argument: str, value: str) -> str:
 
 
 def name_after(file: str) -> str:
-    """Name an application after its file, whether that is run or imported. A notebook passes its folder."""
+    """Return an application's default name: the stem of its file (a notebook's folder) and a hash of the path."""
     path = Path(file).resolve()
     return f"{path.stem}-{hashlib.sha256(bytes(path)).hexdigest()[:8]}"

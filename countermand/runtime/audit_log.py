@@ -1,4 +1,4 @@
-"""The audit log of the settings."""
+"""Opens the audit log, the saga records and the checkpoints at the locations that the settings name."""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -34,7 +34,7 @@ def open_audit_log(settings: Settings) -> AuditLog:
 
 
 def open_records(settings: Settings) -> Records:
-    """The record of closed sagas, for a client. Its database is opened when it is first needed."""
+    """Return a client's access to the records of closed sagas. The database is opened on first use."""
     place = log_location(settings)
     engine = cache(partial(open_database, place, LogTables, create=False))
     return Records(
@@ -45,7 +45,7 @@ def open_records(settings: Settings) -> Records:
 
 
 def open_checkpoints(settings: Settings) -> "SqlSaver":
-    """The threads of served graphs. On SQLite they have their own file, so that they don't delay the log."""
+    """Open the checkpointer of served graphs. On SQLite it has its own file, so that it does not delay the log."""
     from countermand.cache.checkpoints import SqlSaver  # noqa: PLC0415 - it loads LangGraph
 
     place = settings.audit_database or settings.state_folder / "checkpoints.db"

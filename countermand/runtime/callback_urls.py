@@ -19,7 +19,7 @@ def callback_url(key: str, settings: Settings | None = None) -> str:
         settings: With ``callback_base_url`` and ``callback_secret``; by default from the environment.
 
     Raises:
-        ToolRefused: One of these is missing. So call this before the request.
+        ToolRefused: One of these settings is missing, so get the URL before you send the request.
     """
     settings = settings or Settings()
     secret = settings.callback_secret.get_secret_value()
@@ -32,7 +32,7 @@ def callback_url(key: str, settings: Settings | None = None) -> str:
 
 
 def key_in(token: str, secret: str) -> str | None:
-    """The key that the last part of a callback URL authorizes; None if it is forged."""
+    """Verify the last part of a callback URL and return the idempotency key in it; None if the signature is invalid."""
     named, _, signature = token.partition(".")
     if (
         len(secret) < _MIN_SECRET

@@ -172,7 +172,7 @@ async def describe_problem(address: str, tls: TLSConfig | bool) -> str:
 
 
 def load_approver(settings: Settings) -> LocalSigner | None:
-    """The key; None for your own Temporal server, which authenticates its clients itself."""
+    """Return the key that signs operators' decisions; None unless embedded, as other servers authenticate clients."""
     if not settings.embedded:
         return None
     seed = hashlib.sha256(f"approvals {access_secret(settings.state_folder)}".encode()).digest()

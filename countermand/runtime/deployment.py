@@ -29,7 +29,7 @@ _POLL_INTERVAL = 0.1
 
 
 class _LongLivedUpgrade(UnsandboxedWorkflowRunner):
-    """Runs workflows, and declares the behaviour of the long-lived ones.
+    """A workflow runner that gives the long-lived workflows the versioning behaviour ``AUTO_UPGRADE``.
 
     ``workflow.defn`` can't declare it: Temporal rejects every task with a behaviour from a worker without a version.
     """
@@ -47,7 +47,7 @@ class NotActivated(CountermandError):
 
 
 def deployment_of(task_queue: str, build_id: str) -> WorkerDeploymentConfig:
-    """The deployment of all workers of a task queue and the queues derived from it. Sagas are pinned to their build."""
+    """Return the deployment config for a task queue's workers, which pins each saga to the build that started it."""
     return WorkerDeploymentConfig(
         # The server reserves the dot.
         version=WorkerDeploymentVersion(task_queue.replace(".", "-"), build_id),
@@ -57,7 +57,7 @@ def deployment_of(task_queue: str, build_id: str) -> WorkerDeploymentConfig:
 
 
 def upgrading_runner(runner: WorkflowRunner | None) -> WorkflowRunner:
-    """The runner for a worker with a version."""
+    """Return a workflow runner for a versioned worker, which lets long-lived workflows move to the current build."""
     if isinstance(runner, SandboxedWorkflowRunner):
         return dataclasses.replace(runner, runner_class=_LongLivedUpgrade)
     return _LongLivedUpgrade()
@@ -67,7 +67,7 @@ async def activate(client: Client, task_queue: str, build_id: str) -> None:
     """Start new sagas on a build from now on. Its workers must be running.
 
     Raises:
-        NotActivated: They are not, or do not serve all task queues.
+        NotActivated: The build's workers are not running, or do not serve all task queues.
     """
     version = deployment_of(task_queue, build_id).version
     request = SetWorkerDeploymentCurrentVersionRequest(

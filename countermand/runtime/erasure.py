@@ -92,13 +92,13 @@ async def forget(
     await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
     await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)
-    # A turn that continued an earlier saga is none itself.
+    # A relayed turn passes its message to another saga, so it does not count as a saga.
     erased = salted | recorded | (sagas & {run.id for run in newest if run.workflow_type != "RelayedTurn"})
     return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
 
 
 async def _turns(client: Client, sessions: set[str]) -> set[str]:
-    """The sagas of conversations, also those that Temporal does not list yet, or any more."""
+    """Return the saga ids of the sessions' turns, even unlisted ones. Raises ``NotErased`` if a turn has not ended."""
     sagas: set[str] = set()
     for session in sessions:
         handle = client.get_workflow_handle(session)
@@ -137,7 +137,7 @@ async def _ended_runs(
 
 
 async def _news_of(client: Client, sagas: set[str]) -> list[WorkflowExecution]:
-    """The completions and late results of the sagas' steps. They hold what a provider said, and may reopen a saga."""
+    """List the workflows that deliver the sagas' completions and late results; they hold providers' responses."""
     query = " OR ".join(f"WorkflowId STARTS_WITH '{prefix}'" for prefix in (COMPLETION, LATE))
     # After the prefix comes a step's key: <saga>:<execution>:<number>.
     return [run async for run in client.list_workflows(query) if run.id.partition("/")[2].rsplit(":", 2)[0] in sagas]
@@ -148,7 +148,7 @@ def _still_open(name: str) -> NotErased:
 
 
 async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[tuple[str, str]]:
-    """The workflows that store the lines of batches, except those that a colleague has uploaded too."""
+    """Return the workflows that store the batches' lines, except those that another user's batch also uses."""
 
     async def pages_of(runs: list[WorkflowExecution]) -> set[tuple[str, str]]:
         states = [await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id)) for run in runs]

@@ -29,7 +29,7 @@ from countermand.saga.history.requests import initial_state
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
 
 _INTERVAL = 0.5
-"""Seconds between two looks at the loop, and for which it must not respond to count as blocked."""
+"""Seconds between two checks of the event loop. A loop that does not respond for this long counts as blocked."""
 
 _LOGGED_AFTER = 1.0
 
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 _OURS = "countermand."
 
 _OPEN_SIGNALS, _OPEN_UPDATES = {"countermand.close", "countermand.renew"}, {"countermand.resume"}
-"""These take no argument. They run no tool: they only end a session, or change how long a saga waits."""
+"""The signals and updates allowed without an argument. They only end a session, or change how long a saga waits."""
 
 
 # Names the tool that blocks a worker's event loop, and keeps the worker's activities alive meanwhile.
@@ -47,7 +47,7 @@ _OPEN_SIGNALS, _OPEN_UPDATES = {"countermand.close", "countermand.renew"}, {"cou
 
 
 class BlockedLoopWatch(Interceptor):
-    """Knows the running activities of a plugin's workers, and watches their loop from a thread."""
+    """Detects a blocked event loop from a thread, logs the cause, and sends the running activities' heartbeats."""
 
     def __init__(self) -> None:
         self._running: set[AsyncActivityHandle] = set()
@@ -113,11 +113,11 @@ class _Registered(ActivityInboundInterceptor):
             self._running.discard(handle)
 
 
-# Refuses signals and updates without a payload: only a payload shows that its sender has the key.
+# Only a payload proves that its sender has the encryption key. A missing argument would also block the saga forever.
 
 
 class EmptyRequests(Interceptor):
-    """A handler that lacks an argument would also fail its workflow's task, and so stop a saga forever."""
+    """Drops Countermand's signals and rejects its updates if they need an argument and have none."""
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:

@@ -66,7 +66,7 @@ class CountermandPlugin(SimplePlugin):
         cache: Shares conversations between workers; without it, workers query the session's workflow.
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
-        notify: Apprise URLs that learn what needs a person. Give all workers of a task queue the same ones.
+        notify: Apprise URLs to notify when a person must act. Give all workers of a task queue the same ones.
         prices: Prices of models that replace the list prices.
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the threads of teams; give all workers the same one. By default they are in memory, and a

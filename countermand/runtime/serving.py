@@ -1,4 +1,4 @@
-"""A process as a worker: the servers, cache, audit log and queues that the settings describe."""
+"""Runs workers in this process, with the servers, cache, audit log and queues that the settings describe."""
 
 import asyncio
 import logging

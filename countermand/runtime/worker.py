@@ -36,13 +36,13 @@ SWARM_WORKFLOW_TASKS = 4
 """Concurrent workflow tasks for swarms. The rest waits in the swarms' queue, where it does not delay chats."""
 
 SWARM_TAKEOVER = timedelta(seconds=5)
-"""A swarm keeps its worker busy: after a second, a fifth of the workflow tasks would still wait, and be replayed."""
+"""The sticky queue timeout of swarm workers. They are busy: at one second, a fifth of their tasks would be replayed."""
 
 SHORT_DRAIN = timedelta(seconds=3)
-"""For workers that a person or a test waits for."""
+"""How long running activities may take at shutdown, when a person or a test waits for the worker to stop."""
 
 UNDO, CHAT, SWARM = (Priority(priority_key=key) for key in (1, 3, 4))
-"""Undos, and the probes that they need, overtake all other calls that wait; chats overtake swarms."""
+"""Task priorities, highest first: undos and probes, then the calls of chats, then those of swarms."""
 
 
 @asynccontextmanager
@@ -65,7 +65,7 @@ async def run_workers(
         queues: Which queues to serve. A separate process for swarms leaves more processor time to chats.
         provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
             swarms together. The others are unlimited.
-        build_id: Names this version of the code and its packs; see ``deployment``. None: all workers are equal.
+        build_id: The version of the code and its packs; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
@@ -119,7 +119,7 @@ def build_worker(
         takeover_after: How long a workflow task waits for the worker that has its workflow in memory, before any other
             one may run it, which replays the history.
         drain: How long running activities may take on exit.
-        deployment: The worker's version; None: all workers are equal.
+        deployment: The worker's version; None turns worker versioning off.
         interceptors: The worker's interceptors.
     """
     return Worker(
@@ -152,7 +152,7 @@ def providers_of(tools: Iterable[AnyTool]) -> list[str]:
 
 
 class ProviderQueues(Interceptor):
-    """Sends each call to a provider to that provider's queue, whatever workflow makes it: also recoveries.
+    """Routes the activities of tools that name a provider to that provider's queue, in all workflows and recoveries.
 
     Replays don't depend on it, because Temporal compares an activity's type and id, but not its queue.
 

@@ -30,7 +30,7 @@ TOOL_RULES = {
     "saga_status": Permission.INSPECT,
     "put_fact": Permission.OPERATE,
 }
-"""Customers have none of these: a context includes the agents' instructions, and agents trust facts."""
+"""The permission that each MCP tool needs. Customers have none: contexts hold instructions, and agents trust facts."""
 
 
 class TemporalSessions:

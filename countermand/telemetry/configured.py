@@ -1,4 +1,4 @@
-"""Traces that are exported because the environment says so."""
+"""Turns on the export of traces if OpenTelemetry's environment variables name a collector."""
 
 import logging
 import os

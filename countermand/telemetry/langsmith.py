@@ -24,14 +24,14 @@ from countermand.agents.turn.messages import TurnInput
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 
 _PARENT = "langsmith-parent"
-"""The header of an activity with the position of its turn's run."""
+"""The activity header that holds the ``dotted_order`` of the turn's LangSmith run, the parent of its traces."""
 
 
 class LangSmithTurns(Interceptor):
-    """Added by ``CountermandPlugin`` if ``LANGSMITH_TRACING`` is set."""
+    """Traces each turn in LangSmith. ``CountermandPlugin`` adds it if ``LANGSMITH_TRACING`` is set."""
 
     def __init__(self) -> None:
-        # Now, because creating it takes longer than a workflow task may.
+        # Create the client now, because that takes longer than a workflow task may.
         get_cached_client()
 
     @override

@@ -18,7 +18,7 @@ class MetricsUnavailable(CountermandError):
 
 
 class ForkedAfterConnect(CountermandError):
-    """The SDK's native threads outlive its clients, and a new runtime in a forked copy of their process can crash."""
+    """The process was forked after connecting. The SDK's native threads outlive its clients, so the child can crash."""
 
     def __str__(self) -> str:
         return (
@@ -28,7 +28,7 @@ class ForkedAfterConnect(CountermandError):
 
 
 def silent_runtime() -> Runtime:
-    """The runtime of clients. Raises ``ForkedAfterConnect``."""
+    """Return the process's shared runtime for clients, without logs or metrics. Raises ``ForkedAfterConnect``."""
     runtime, pid = _first_runtime()
     if pid != os.getpid():
         raise ForkedAfterConnect

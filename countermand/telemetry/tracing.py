@@ -65,7 +65,7 @@ class TracingPlugin(SimplePlugin):
 
 
 class _Spans(Interceptor):
-    """Runs inside Temporal's interceptor, which passes the current span on with each call."""
+    """Adds the spans. It runs inside Temporal's OpenTelemetry interceptor, which propagates the current span."""
 
     @override
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:

@@ -51,10 +51,10 @@ class Trial(Frozen):
     """One run of ``check``.
 
     Attributes:
-        step: The write that has got the fault, or ``all``.
+        step: The write into which the fault was injected, or ``all``.
         fault: What went wrong.
         remains: How the providers' state differs afterwards, and the effects that the saga left to a person.
-        verified: Whether each effect was seen to come and go; None if there was none to undo.
+        verified: Whether each effect was observed and then removed; None if there was none to undo.
         fix: What would close the gap; empty if there is none.
     """
 
@@ -203,7 +203,7 @@ class _Run:
         ]
 
     def final_paths(self) -> set[str]:
-        """What irreversible calls have changed, and is meant to remain."""
+        """Return the state paths that irreversible calls have changed; those changes are meant to remain."""
         return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
 
     def _patience(self) -> float:
@@ -259,7 +259,7 @@ class _Checker:
             return await self._judge(step, run)
 
     async def _beside_others(self) -> Trial:
-        """Try the undo among other customers' orders.
+        """Commit the conversation three times, revoke one, and check that its undos leave the other two intact.
 
         It is no gap if the conversation can't commit three times, as when it takes the only seat.
         """
@@ -318,7 +318,7 @@ class _Checker:
             await injector.clean_up()
 
     async def _converse(self, run: _Run) -> tuple[list[str], str]:
-        """The ids of the conversation's sagas, and why not all have committed."""
+        """Run the conversation. Return its sagas' ids, and the reason if it failed or a saga did not commit."""
         self.answers.clear()
         conversation, why_not = self.graph and Conversation(self.graph, self.context), ""
         try:
@@ -355,7 +355,7 @@ class _Checker:
         return Trial(step=step, fault=injector.point.fault, remains=tuple(remains), verified=verified, fix=fix)
 
     def _fixes(self, run: _Run, changed: set[str]) -> Iterator[str]:
-        """What would close the gaps of a run; the most direct cause is first."""
+        """Yield advice for fixing the gaps of a run, the most direct cause first."""
         injector = run.injector
         if injector.doubled:
             yield _FIXES[Fault.REPEATED_REQUEST].format(injector.point.tool)
@@ -381,7 +381,7 @@ class _Checker:
 
 
 def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
-    """The faults that can happen at each write, with its description."""
+    """Yield the write's description and a ``FaultPoint`` for each fault that can happen at each write."""
     for _, of_saga in groupby(enumerate(writes, start=1), lambda numbered: numbered[1].call.saga_id):
         pivoted = False
         for number, write in of_saga:

@@ -174,7 +174,7 @@ async def replay_workflows(
 
 @lru_cache(maxsize=4)
 def _replay_plugin(client: Client) -> CountermandPlugin:
-    """Cached, because defining the activities of all tools takes longer than most replays."""
+    """Return a plugin with the client's tools. Cached, since defining the activities takes longer than most replays."""
     return CountermandPlugin(tools_of(client))
 
 

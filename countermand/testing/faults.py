@@ -1,4 +1,4 @@
-"""The faults of ``check``. They are injected into the activities of steps, and the far side is read around each."""
+"""Injects the faults of ``check`` into step activities, and reads the providers' state before and after each."""
 
 import asyncio
 import contextvars
@@ -29,7 +29,7 @@ from countermand.testing.playing import ToolInterceptor, failure, input_of
 T = TypeVar("T")
 
 State = dict[str, JsonValue]
-"""The far side: its values by their paths."""
+"""The providers' state, flattened to a mapping from paths to values."""
 
 _INJECTED = "injected by check"
 
@@ -59,7 +59,7 @@ class Fault(StrEnum):
 
 
 class FaultPoint(NamedTuple):
-    """A fault at the call of a tool that follows ``earlier`` calls of it."""
+    """Where to inject a fault: at the call of ``tool`` that comes after ``earlier`` other calls of that tool."""
 
     fault: Fault
     tool: str = ""
@@ -71,9 +71,9 @@ class Write:
     """A call with an effect, as one run has made it.
 
     Attributes:
-        context: That of its activity, in which its tool's functions find their connections.
+        context: The activity's context variables, in which the tool's functions find their connections.
         changed: The paths of the state that its call has changed.
-        undo_changed: Those that its undos have changed.
+        undo_changed: The paths that its undos have changed.
         was_undone: Whether one of its undos has returned.
     """
 
@@ -102,7 +102,7 @@ class FaultInjector(ToolInterceptor):
     """Injects one fault, and notes all writes.
 
     Attributes:
-        target: The write that has got the fault, once it has.
+        target: The write into which the fault was injected; None until then.
         doubled: What the second delivery of a repeated request has changed.
         unknown_elsewhere: The tools that no other process could find, after a kill.
     """
@@ -125,7 +125,7 @@ class FaultInjector(ToolInterceptor):
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def state(self) -> State:
-        """The user's state; without one, the effects of this run that its tools list or that their probes find."""
+        """Read the providers' state with the user's function, or else from the tools' ``list_effects`` and probes."""
         if self._read_state is not None:
             return _by_path(to_jsonable_python(await self._read_state(), fallback=_fields_of, bytes_mode="base64"))
         found: State = {}
@@ -134,12 +134,12 @@ class FaultInjector(ToolInterceptor):
         return found
 
     def keep_tools(self) -> None:
-        """Give the process back what it knew about the calls, which it forgets after a commit or a kill."""
+        """Restore the sagas' tools and undo contexts, which the process drops after a commit or a simulated kill."""
         for restore in self._kept:
             restore()
 
     async def clean_up(self) -> None:
-        """Undo what the saga could not, with the results that the fault has kept from it."""
+        """Undo the writes that the saga did not undo, using the real results that the fault hid from the saga."""
         for write in reversed(self.writes):
             if write.tool.undo and write.result is not None and not write.was_undone:
                 tool = write.tool
@@ -283,13 +283,13 @@ async def _effects_of(write: Write) -> State:
 
 
 def _fields_of(value: object) -> object:
-    """The text of an object may show only its address."""
+    """Return an object's public attributes, or else its ``str``, which may show only its address."""
     fields: dict[str, object] = getattr(value, "__dict__", {})
     return {name: inner for name, inner in fields.items() if not name.startswith("_")} or str(value)
 
 
 def _by_path(value: JsonValue, path: str = "") -> State:
-    """The items of a list are counted, since their places change."""
+    """Flatten a JSON value to paths and leaves. List items become counts, so that their order does not matter."""
     if isinstance(value, dict):
         return {at: leaf for name, inner in value.items() for at, leaf in _by_path(inner, f"{path} {name}").items()}
     if isinstance(value, list):

@@ -12,7 +12,7 @@ from countermand.settings import PREFIX, Settings
 from countermand.testing.servers import new_namespace
 
 _KEPT = {"task_queue", "max_activity_retries", "heal_hours", "provider_rates", "model", "model_prices", "sandbox"}
-"""The settings that say how sagas behave. Any other may name a server, a database or a person."""
+"""The settings that ``isolated`` keeps: they control how sagas behave. Others may name a server, database or person."""
 
 
 @contextmanager

@@ -56,12 +56,12 @@ class NotRecorded(Exception):
 
 
 class RecordedAnswers(BaseCache):
-    """Gives each recorded answer once, with the ids and times that the graph's tools return now.
+    """An LLM cache that returns each recorded model answer once, updated with the ids and times of the current run.
 
     Attributes:
         calls: The recorded calls; while ``is_recording``, the real model's are added.
-        asked: How many calls it has got.
-        missing: The first call to which it had no answer, in words.
+        asked: The number of model calls that were looked up in the recording.
+        missing: A message about the first call without a recorded answer; empty if there is none.
     """
 
     def __init__(self, calls: Iterable[ModelCall] = (), volatile: str = "") -> None:
@@ -78,7 +78,7 @@ class RecordedAnswers(BaseCache):
 
     @contextmanager
     def answering(self) -> Generator[None]:
-        """Have all chat models of the process ask it first. A stream, or a model's own cache, would bypass it."""
+        """Install this as the cache of all chat models, and turn off streaming and own caches, which bypass it."""
         with ExitStack() as stack:
             stack.callback(set_llm_cache, get_llm_cache())
             set_llm_cache(self)
@@ -88,7 +88,7 @@ class RecordedAnswers(BaseCache):
             yield
 
     def stop(self) -> None:
-        """Give no more answers, since they would refer to results that the graph has not got."""
+        """Discard the unused answers, since they would refer to results that the graph has not received."""
         self._unused = []
 
     @override
@@ -121,14 +121,14 @@ class RecordedAnswers(BaseCache):
         return ModelCall(node=ensure_config().get("metadata", {}).get("langgraph_node", ""), after=after)
 
     def _distance(self, then: ModelCall, now: ModelCall) -> tuple[bool, ...]:
-        """Parallel nodes call their models in any order. Of equally distant calls, the first is taken."""
+        """Return a sort key that is lowest for the best-matching recorded call; parallel nodes call in any order."""
         old, new = ("\n".join(message.text for message in call.after) for call in (then, now))
         other_calls = [message.call for message in then.after] != [message.call for message in now.after]
         return other_calls, then.node != now.node, old != new and not Replacements(self._volatile).learn(old, new)
 
 
 def error_of(recorded: RecordedError) -> Exception:
-    """An exception that the same ``except`` clauses catch. Only its class is looked up; nothing is imported."""
+    """Rebuild a recorded error so that the same ``except`` clauses catch it. No module is imported for its class."""
     classes: list[type[Exception]] = [Exception]
     for known in classes:
         classes += known.__subclasses__()
@@ -146,9 +146,9 @@ def error_of(recorded: RecordedError) -> Exception:
 
 
 def application_of(graph: Graph | str, *, served: bool) -> tuple[Countermand, Graph]:
-    """A graph, or the one with a name that ``--graph`` takes, with its application.
+    """Return a graph's ``Countermand`` and the wrapped graph. ``graph`` may be a name, as ``--graph`` takes it.
 
-    If it is ``served``, it takes messages, and need not be wrapped. Raises ``CountermandError``.
+    A ``served`` graph is adapted to take chat messages, and is wrapped if necessary. Raises ``CountermandError``.
     """
     sagas = None
     if isinstance(graph, str):
@@ -171,7 +171,7 @@ def instances_of(kind: type[T]) -> list[T]:
 
 @contextmanager
 def replacing(target: object, name: str, value: object) -> Generator[None]:
-    """Give one object another attribute for a while, as pytest's ``monkeypatch`` does."""
+    """Temporarily set an attribute on one object, as pytest's ``monkeypatch`` does."""
     own = vars(target)
     before, own[name] = {name: own[name]} if name in own else {}, value
     try:
@@ -187,7 +187,7 @@ class Conversation:
 
     Attributes:
         approves: Decides about a call that needs an approval, given its tool and its arguments.
-        transactions: Those of its runs.
+        transactions: The transactions that the runs have begun.
     """
 
     graph: Graph
@@ -215,7 +215,7 @@ class Conversation:
         return transaction
 
     def _next_input(self, thread: StateSnapshot, left: deque[RunInput], decided: list[object]) -> list[object]:
-        """Empty if the conversation is over."""
+        """Return the graph's next input in a list of one, or an empty list if the conversation is over."""
         questions = {question.id: question.value for question in thread.interrupts}
         approvals = {id_: asked for id_, asked in questions.items() if "action_requests" in _keys(asked)}
         if questions and left and left[0].resume and (left[0].state is None or not approvals):
@@ -246,7 +246,7 @@ class ToolInterceptor(Interceptor):
         self._failures = Counter[tuple[str | None, str]]()
 
     async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
-        """Run an activity. An undo that keeps failing is not retried."""
+        """Run an activity. An undo's failure becomes non-retryable after ``_UNDO_ATTEMPTS`` attempts."""
         try:
             return await inner.execute_activity(given)
         except Exception as error:
@@ -272,7 +272,7 @@ class _Inbound(ActivityInboundInterceptor):
 
 
 def input_of(given: ExecuteActivityInput, kind: type[Frozen]) -> Any:  # noqa: ANN401 - a ``kind``
-    """The input of an activity. Those of an application's tools are dynamic, and get it undecoded."""
+    """Return an activity's input, decoding it as ``kind`` if it is raw, as for an application's dynamic activities."""
     match given.args[0]:
         case [RawValue(payload)]:
             return activity.payload_converter().from_payload(payload, kind)
@@ -281,13 +281,13 @@ def input_of(given: ExecuteActivityInput, kind: type[Frozen]) -> Any:  # noqa: A
 
 
 def failure(message: str, kind: str = "ToolUnavailable", *, final: bool = True) -> ApplicationError:
-    """The failure of an activity, which its worker does not log."""
+    """Build an ``ApplicationError`` that fails an activity without being logged by the worker."""
     return ApplicationError(message, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
 
 
 @asynccontextmanager
 async def playing(sagas: Countermand, interceptor: Interceptor) -> AsyncGenerator[Client]:
-    """The client of an application that is ``isolated``, and whose activities pass an interceptor."""
+    """Run an application ``isolated``, with an interceptor around its activities, and yield its client."""
     stack = ExitStack()
     try:
         await asyncio.to_thread(stack.enter_context, isolated(sagas))
@@ -300,7 +300,7 @@ async def playing(sagas: Countermand, interceptor: Interceptor) -> AsyncGenerato
 
 
 async def final_report(client: Client, report: SagaReport | str, patience: float = 0) -> SagaReport:
-    """A saga's report once its rollback has ended, or at the latest ``patience`` seconds after the usual deadline."""
+    """Return a saga's report once its rollback has ended, or the earlier report after ``DEADLINE + patience`` s."""
     report = (await read_saga(client, report)).as_report() if isinstance(report, str) else report
     with suppress(TimeoutError):
         return await asyncio.wait_for(settled(client, report), DEADLINE + patience)

@@ -137,7 +137,7 @@ def saga_env(request: pytest.FixtureRequest, _offline_models: None) -> "SagaEnv"
 
 
 def _new_env() -> "Callable[[Toolset], AsyncGenerator[SagaEnv]]":
-    """A new function each time, since pytest-asyncio writes the scope of the loop on it."""
+    """Create a new fixture function. Each loop scope needs its own, as pytest-asyncio stores the scope on it."""
 
     async def env(toolset: "Toolset") -> "AsyncGenerator[SagaEnv]":
         from temporalio.client import Client

@@ -84,7 +84,7 @@ _UNDOS: dict[Compensation, Undo] = {
 
 
 class BundledStep(Frozen):
-    """A step of the saga. An undo that is still being retried counts as ``failed``."""
+    """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``."""
 
     tool: str
     args: JsonObject
@@ -96,7 +96,7 @@ class BundledStep(Frozen):
 
     @classmethod
     def of(cls, step: RecordedStep, price: Money | None) -> Self:
-        """The step without its keys, times and secrets."""
+        """Convert a recorded step, dropping its keys and times and masking its secrets."""
         result = step.result and {name: value for name, value in step.result.items() if name != EXACT_VALUE}
         shown = for_recording({"args": step.args, "result": result, "message": step.message})
         given = {"tool": step.tool, "outcome": step.outcome, "undo": _UNDOS.get(step.compensation, "failed")}
@@ -104,7 +104,7 @@ class BundledStep(Frozen):
 
 
 class GraphBundle(Frozen):
-    """What a graph got and did in one saga. ``steps``, ``state`` and ``cause`` are compared."""
+    """The recorded inputs and actions of a graph in one saga. A replay compares ``steps``, ``state`` and ``cause``."""
 
     contains: str
     saga: str
@@ -163,7 +163,7 @@ async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
 
 
 def source_of_test(bundle: GraphBundle, graph: str, file: Path) -> str:
-    """The code of a test that replays the bundle in ``file``. It fails while an incident repeats itself."""
+    """Generate a test that replays the bundle in ``file``. If the saga hit a bug, the test fails until it is fixed."""
     options, notes = "", [f"The recorded saga ended as {bundle.state}{bundle.message and ':'} {bundle.message:.200}"]
     # A node that calls a tool itself ends with the tool's own error if that is refused.
     was_refused = any(step.outcome is Outcome.REFUSED for step in bundle.steps[-1:])
@@ -202,7 +202,7 @@ async def _replay_bundle(
         ending: The state that the saga must reach, if not the recorded one. It must still make the recorded calls.
         real: The names of the tools that really run, or patterns such as ``*``. All others answer from the bundle.
         volatile: A regular expression for arguments that change from run to run, such as today's date.
-        context: The graph's runtime context, if the recorded JSON does not do.
+        context: The graph's runtime context, if the recorded JSON is not sufficient.
         record: Call the real model and tools instead, and replace the bundle.
 
     Raises:
@@ -256,7 +256,7 @@ def _load(path: Path) -> GraphBundle:
 
 @contextmanager
 def _placeholder_keys(providers: Collection[str]) -> Generator[None]:
-    """A provider's client can't be created without a key, although no request is sent."""
+    """Set missing API key variables to a placeholder: a model's client needs a key, even if it sends no request."""
     names = {f"{name.upper()}_API_KEY" for provider in providers for name in (provider, provider.partition("_")[0])}
     added = dict.fromkeys(names - os.environ.keys() - {"_API_KEY"}, "not-needed")
     os.environ.update(added)
@@ -268,11 +268,11 @@ def _placeholder_keys(providers: Collection[str]) -> Generator[None]:
 
 
 class _Player(Recorder):
-    """Answers for the tools that are not ``real``, and records the new run.
+    """Returns recorded results for the tools that are not ``real``, and records the new run.
 
     Attributes:
-        missing: The first call to which it had no answer, in words.
-        stand_ins: Gives the undeclared tools their own code back.
+        missing: A message about the first call without a recorded result; empty if there is none.
+        stand_ins: The patches on undeclared tools. Closing it restores their own code.
     """
 
     raise_error = True
@@ -290,7 +290,7 @@ class _Player(Recorder):
         return any(fnmatchcase(tool, pattern) for pattern in self._real)
 
     def approves(self, tool: str, _args: JsonObject) -> bool:
-        """A call that was not approved has no step."""
+        """Approve a call if the recorded run called its tool. A call that was rejected then left no step."""
         return tool in self._bundle.tools
 
     def step_of(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep:
@@ -340,7 +340,7 @@ class _Player(Recorder):
     def difference(
         self, then: GraphBundle, now: GraphBundle | None, wanted: SagaState | None, error: Exception | None
     ) -> str:
-        """How a run differs from the recorded one, in words; empty if it does not."""
+        """Describe how the new run differs from the recorded one; return an empty string if it does not."""
         if self._models_started > self._answers.asked and not self._is_live:
             return "a model that a node creates has bypassed the bundle: call it with invoke(), and without cache="
         if now is None:
@@ -373,7 +373,7 @@ class _Player(Recorder):
     def _paired(
         self, then: Sequence[BundledStep], now: Sequence[BundledStep]
     ) -> Iterator[tuple[BundledStep | None, BundledStep | None]]:
-        """Parallel calls become steps in any order, so a run that has some is compared without its order."""
+        """Pair recorded steps with new ones: in order, or by tool and arguments if the run has parallel calls."""
         left, is_parallel = [*now], any(_are_parallel(*pair) for pair in combinations(self._positions, 2))
         for old in then:
             same = [new for new in left if new.tool == old.tool and self._agree(old.args, new.args)]
@@ -421,7 +421,7 @@ class _Player(Recorder):
         return step.result
 
     def _take(self, tool: str, args: JsonValue) -> ToolCall | None:
-        """The next recorded call with these arguments, or else the last, as for a retry."""
+        """Consume and return the next matching recorded call. If all are used, as in a retry, return the last match."""
         same = [call for call in self._bundle.runs.tool_calls if call.tool == tool and self._agree(call.args, args)]
         unused = [call for call in self._unused if any(call is each for each in same)]
         self._unused = [call for call in self._unused if not (unused and call is unused[0])]
@@ -439,7 +439,7 @@ class _Player(Recorder):
 
 
 class _RecordedProviders(ToolInterceptor):
-    """Answers for what runs on a worker: undos, probes, prices, owners, and queued or typed calls."""
+    """Returns recorded outputs for a worker's activities: undos, probes, prices, owners, and queued or typed calls."""
 
     def __init__(self, player: _Player, sagas: Countermand) -> None:
         super().__init__()
@@ -485,7 +485,7 @@ class _RecordedProviders(ToolInterceptor):
 
 
 def _restored(results: AnyResults, recorded: JsonObject) -> object:
-    """A result as its tool has returned it; as plain data if its classes are not known."""
+    """Restore a recorded result to the type that its tool returned, or to plain data if its classes are unknown."""
     value = load(ExternalResult, recorded)
     with suppress(ToolError):
         return results.restore(value)

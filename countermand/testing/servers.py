@@ -42,7 +42,7 @@ DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
 
 FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25
-"""Seconds between two checks, which grow: many checks would slow down what is waited for."""
+"""Seconds between two checks. The interval grows, since frequent checks would slow down the awaited work."""
 
 
 @asynccontextmanager
@@ -61,7 +61,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
 
 
 def new_namespace() -> tuple[str, str]:
-    """The address of this process's dev server, which starts on first use, and the name of an empty namespace there."""
+    """Create an empty namespace on this process's dev server (started on first use); return its address and name."""
     # In a thread, since the caller's may have a running event loop.
     with ThreadPoolExecutor(1) as thread:
         client, name = thread.submit(_process_server).result().client, f"test-{uuid.uuid4().hex[:12]}"

@@ -60,7 +60,7 @@ class Signed(Frozen):
 
 
 class RecordSeal(Frozen):
-    """Binds a closing in a saga's record to the receipt that was written with it; see ``checks.py``."""
+    """The digest of a closing (one workflow's write to a saga's record) that a receipt signs; see ``checks.py``."""
 
     execution: str
     digest: str
@@ -101,12 +101,12 @@ def sha256(data: bytes) -> str:
 
 
 def canonical_json(model: BaseModel) -> bytes:
-    """A model in canonical JSON (RFC 8785). A receipt's is the data of its leaf."""
+    """Serialise a model as canonical JSON (RFC 8785). For a receipt, these bytes are its Merkle leaf's data."""
     return rfc8785.dumps(model.model_dump(mode="json"))
 
 
 def content_hash(digests: Iterable[str]) -> str:
-    """Identifies a receipt's content within its saga, so that a repeated append is recognized."""
+    """Hash a receipt's entry digests into one value, by which a repeated append is recognized."""
     return sha256("".join(digests).encode())
 
 

@@ -122,7 +122,7 @@ def signature_fault(statement: Signed, leaf: int, keyring: Keyring) -> tuple[Sig
 def check_leaf(
     stored: StoredReceipt, records: Sequence[tuple[int, str]], leaf: int, keyring: Keyring
 ) -> tuple[CheckedLeaf | None, list[Finding]]:
-    """The leaf (None if its receipt is unreadable) and its findings."""
+    """Verify one leaf. Returns its parsed content (None if its receipt is unreadable) and the findings."""
     broken = Finding(
         kind=FindingKind.RECEIPT_BROKEN,
         message="the receipt is unreadable",
@@ -271,7 +271,7 @@ class StoredClosing(NamedTuple):
 
 
 def closings_of(connection: Connection, record: int) -> list[StoredClosing]:
-    """The closings of a record as they are stored, the one that is true last."""
+    """Read a record's closings without verifying them, in order of decision: the last has the current state."""
     of_record = (RecordRow.saga, RecordRow.execution, RecordRow.tenant, RecordRow.account, RecordRow.started)
     own = (ClosingRow.decided, ClosingRow.state, ClosingRow.nonce, ClosingRow.line, ClosingRow.body)
     rows = connection.execute(
@@ -288,7 +288,7 @@ def record_fault(
 ) -> str | None:
     """How a record with these closings differs from what was signed; None if it does not.
 
-    Receipts from before its first closing don't count: a saga that was erased may close again.
+    Receipts before the first stored closing are ignored, because an erased saga may close again.
     """
     if not closings:
         return "its record has no content"
@@ -311,7 +311,7 @@ def record_fault(
 
 
 def check_records(connection: Connection, keyring: Keyring) -> Iterator[Finding]:
-    """A finding for each record that was edited or inserted. One that is gone was erased, or has expired."""
+    """Yield a finding for each edited or inserted record. Missing records count as erased or expired."""
     for record, saga in connection.execute(select(RecordRow.id, RecordRow.saga)).all():
         if fault := record_fault(connection, record, closings_of(connection, record), keyring):
             yield Finding(kind=FindingKind.RECORD_EDITED, message=fault, saga=str(saga))

@@ -78,7 +78,7 @@ class EntryRow(LogTables):
 
 
 class NodeRow(LogTables):
-    """The root of a complete subtree (see ``merkle``)."""
+    """The root of a complete subtree of the Merkle tree (see ``chain.py``)."""
 
     __tablename__ = "audit_nodes"
     __table_args__ = ({"sqlite_with_rowid": False},)
@@ -113,7 +113,7 @@ class RecordRow(LogTables):
     )
 
     id: Mapped[int] = mapped_column(_SERIAL, primary_key=True)
-    # Pages are ordered by it, here as in Python.
+    # Collation "C" makes the database sort saga ids as Python does, which paging relies on.
     saga: Mapped[str] = mapped_column(String(256).with_variant(String(256, collation="C"), "postgresql"))
     execution: Mapped[str] = mapped_column(String(64))
     tenant: Mapped[str] = mapped_column(String(64))
@@ -125,9 +125,9 @@ class RecordRow(LogTables):
 
 
 class ClosingRow(LogTables):
-    """How one workflow left a saga: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload.
+    """A saga's state as one workflow closed it: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload.
 
-    The receipt at ``leaf`` signs it. Its ``nonce`` is erased with it, so the signed digest then says nothing about it.
+    The receipt at ``leaf`` signs its digest. Erasing the row erases ``nonce``, so that the digest reveals nothing.
     """
 
     __tablename__ = "saga_closings"
@@ -142,7 +142,7 @@ class ClosingRow(LogTables):
 
 
 class TermRow(LogTables):
-    """The index of tools and ids."""
+    """One entry of the search index: a record, and the digest of one of its tools or ids."""
 
     __tablename__ = "saga_terms"
     __table_args__ = (Index("saga_terms_by_time", "term", "tenant", "started"), {"sqlite_with_rowid": False})
@@ -154,7 +154,7 @@ class TermRow(LogTables):
 
 
 class ClaimRow(LogTables):
-    """The step that has last set out to do a business action (``once_per``). It is deleted with its saga's record."""
+    """The step that last claimed a business action (``once_per``). The row is deleted with its saga's record."""
 
     __tablename__ = "saga_claims"
 
@@ -165,7 +165,7 @@ class ClaimRow(LogTables):
 
 
 class CountRow(LogTables):
-    """How many records started in an hour since 1970, so that an overview need not count them."""
+    """The number of records per tenant, start hour (since 1970), state and failed tool, precomputed for overviews."""
 
     __tablename__ = "saga_counts"
     __table_args__ = ({"sqlite_with_rowid": False},)

@@ -60,10 +60,10 @@ _RECEIPTS = select(ReceiptRow.content, ReceiptRow.body).filter_by(saga=bindparam
 _SIZE = select(func.max(HeadRow.size))
 
 RecordWriter = Callable[[Connection, int], RecordSeal]
-"""Writes a saga's record in the transaction of the receipt at that leaf, and returns what the receipt is to sign."""
+"""Writes a saga's record in the receipt's transaction, given its leaf number, and returns the seal to sign."""
 
 WITNESS_TIMEOUT = 10
-"""Seconds."""
+"""How long the witness command may run, in seconds."""
 
 _log = logging.getLogger(__name__)
 

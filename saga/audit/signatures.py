@@ -12,7 +12,7 @@ Signature = Annotated[str, Field(exclude_if=lambda signature: not signature, des
 """The signature of a decision; empty if its saga requires none."""
 
 NOT_SIGNED = "the decision is not signed by the user who started the servers: as that user, run"
-"""The error for a decision with a wrong signature or none; the command follows."""
+"""The start of the error message for a missing or wrong signature. Callers append the command to run."""
 
 
 def sign(content: bytes, signer: "Signer") -> str:

@@ -21,7 +21,7 @@ from countermand.saga.audit.keys import Keyring
 from countermand.saga.model.reports import SagaState
 
 RESTORES = "countermand/restore"
-"""The saga under which the log files the entries of restores."""
+"""The pseudo saga id under which the log stores the entries that declare a restore."""
 
 
 def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> Verification:
@@ -229,7 +229,7 @@ class _Check:
         self.findings.append(Finding(kind=kind, message=message, saga=saga, receipt=receipt, leaf=leaf, size=size))
 
 
-# Declared restores: which published heads belong to the part of a log that was lost with one.
+# Declared restores: finds the published heads that cover receipts which were lost in a restore.
 
 
 class SortedHeads(NamedTuple):
@@ -242,12 +242,12 @@ class SortedHeads(NamedTuple):
 def sort_heads(
     published: Iterable[TreeHead], roots: Mapping[int, str], restores: Mapping[int, RestoreEntry]
 ) -> SortedHeads:
-    """Set aside the heads beyond a backup that were signed, and published, before its restore was declared.
+    """Separate the published heads that the log must match from those that a declared restore explains.
 
     Args:
-        published: In the order of their publication, which does not depend on any clock.
-        roots: Those of the log's own heads, by size.
-        restores: By leaf, which is also the size of the backup.
+        published: The heads, in the order of their publication, which does not depend on any clock.
+        roots: The roots of the log's own heads, by size.
+        restores: The restore entries, by leaf number, which is also the size of the backup.
     """
     binding: list[TreeHead] = []
     lost: dict[int, list[TreeHead]] = {leaf: [] for leaf in restores}

@@ -70,7 +70,7 @@ class DrivenTransaction:
                 raise error.__cause__ or error from None
 
     async def ask(self, update: str, request: CallRequest | ModelRequest) -> Reply:
-        """Send a request that a cancel does not withdraw."""
+        """Send an update and return its reply. Unlike ``call``, cancelling this does not withdraw the request."""
         request = request.model_copy(update={"client": self._start.client})
         async with self._slots:
             return await self._reply(update, request, uuid.uuid4().hex)
@@ -82,7 +82,7 @@ class DrivenTransaction:
         return await if_found(ending) or await self.handle.result()
 
     async def status(self) -> SagaReport:
-        """The transaction's steps, and the calls that wait for a person."""
+        """Query the transaction's report: its steps, and the calls that wait for a person."""
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:

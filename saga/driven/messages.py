@@ -33,10 +33,10 @@ INTERRUPTED = "it interrupted the run before its effect"
 """The refusals of calls that have not reached their provider, and are made again when their run is resumed."""
 
 UNDECLARED = "undeclared"
-"""A note that the saga reads itself: the names of the tools that its client has run outside it."""
+"""The key of a note that the saga reads: the names of the tools that its client has run outside it."""
 
 RISK = "risk"
-"""The other such note: why no other client could continue from this one's checkpoint, if that is so."""
+"""The key of another note that the saga reads: why no other client could continue from the checkpoint."""
 
 ClientNumber = Annotated[int, Field(exclude_if=not_)]
 
@@ -45,7 +45,7 @@ ClientNumber = Annotated[int, Field(exclude_if=not_)]
 
 
 class DescribedTool(Frozen):
-    """A tool's ``options`` that are not the defaults, which ``functions`` it has, and what its undo does.
+    """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does.
 
     It has the JSON schema of its ``result`` only where that may be simulated.
     """
@@ -56,7 +56,7 @@ class DescribedTool(Frozen):
     result: JsonObject = Field(default={}, exclude_if=not_)
 
     def as_tool(self) -> AnyTool:
-        """The tool for a workflow, which only schedules its functions by name."""
+        """Build a ``Tool`` with stub functions, for a workflow, which only schedules them by name."""
 
         def runs_elsewhere(*_args: object) -> NoReturn:
             raise NotImplementedError("a described tool has no code")
@@ -79,7 +79,7 @@ def _with_schema(schema: JsonObject) -> type[AnyObject]:
 
 
 def describe(tool: AnyTool, result: JsonObject | None = None) -> DescribedTool:
-    """All that a workflow needs to know about a tool."""
+    """Return a tool's serializable description, which is all that a workflow needs."""
     dumped = {
         field.name: _ADAPTERS[field.name].dump_python(
             value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True
@@ -99,7 +99,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
-        carried: What the saga did whose run this one finishes.
+        carried: If this saga finishes the run of one that stopped after its pivot, that saga's calls and expenses.
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
@@ -120,7 +120,7 @@ class ModelDecision(Frozen):
     """A call of a model that the client has made, with the digests of its prompt and of its reply.
 
     Attributes:
-        id: Several requests may carry it, and it counts once.
+        id: Identifies the model call, so that it counts once even if several requests carry it.
         cut_off: The calls that were refused because the reply is incomplete: their tools, and their arguments' digests.
     """
 
@@ -134,7 +134,7 @@ class ModelDecision(Frozen):
 
 
 class WithDecisions(Frozen):
-    """A request that carries the ``decisions`` of models which have preceded it."""
+    """A request that also reports the model calls (``decisions``) that were made before it."""
 
     decisions: tuple[ModelDecision, ...] = Field(default=(), exclude_if=not_)
 
@@ -148,7 +148,7 @@ class ModelRequest(WithDecisions):
 
 
 class Notes(Frozen):
-    """Changes to what a client keeps in its saga, for the process that resumes it.
+    """Changes to the state that a client stores in its saga, so that another process can resume the run.
 
     Parallel requests arrive in any order. So each has all ``changes`` that are not acknowledged, and the saga ignores
     those that a higher ``number`` of the same ``writer`` has overtaken.
@@ -197,9 +197,9 @@ class Ended(Frozen):
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none. ``repeated``: it is that of an earlier call (``once_per``).
+    """The result of a request, or why there is none.
 
-    ``pivoted``: the request is a script, after which the saga only goes forward.
+    ``repeated``: the result is an earlier call's (``once_per``). ``pivoted``: a script left the saga past its pivot.
     """
 
     result: JsonObject | None = None
@@ -217,13 +217,13 @@ class CallDetails(Frozen):
     Attributes:
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
         queue: The task queue of the calling process.
-        environment: That of the calling process, if other processes have to share it.
+        environment: Digests of the calling process's environment, if other processes must match it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
         ask: A rule of the client's own by which the call needs an approval.
         agent: The agent that chose the call; by default the transaction's.
         script_tools: If the call is a plan script, the tools that it may call.
-        shares_task: It is a model's call with a person's answer, in a task that runs again for each sibling's answer.
+        shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
     """
 
     identity: str
@@ -245,7 +245,7 @@ class UndoDetails(Frozen):
     Attributes:
         identity: A request with the identity of one that is done gets its result, and undoes nothing.
         before: The identities of the effects that its caller knows of.
-        beside: Those of the calls that are parallel to it, whose callers would not learn of an undo.
+        beside: The identities of parallel calls, whose callers would not learn of an undo.
     """
 
     identity: str
@@ -258,7 +258,7 @@ class UndoDetails(Frozen):
 class Pause(WithDecisions):
     """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
 
-    ``for_message``: its run has ended, and the next one may continue it.
+    ``for_message``: the client's run has ended, and the next run may continue the transaction.
     """
 
     notes: Notes = Notes()
@@ -271,7 +271,7 @@ class Pause(WithDecisions):
 class Progress(Frozen):
     """What a client needs to continue: its notes, and the identities of the calls that are done.
 
-    ``undone`` maps those that an ``undo_to`` has undone since to the identity of that request.
+    ``undone`` maps the identity of each call that an ``undo_to`` has undone to the identity of that request.
     """
 
     notes: JsonObject = Field(default={})

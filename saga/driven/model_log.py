@@ -23,7 +23,7 @@ from countermand.saga.policy.guard import Guard
 
 @dataclass
 class BudgetKeeper:
-    """Counts what the model calls of one turn use, and asks before a call that a budget does not cover.
+    """Counts the model usage of one turn, and asks for an approval when a budget is used up.
 
     Attributes:
         in_session: What the session has used since its budget was last extended.
@@ -43,7 +43,7 @@ class BudgetKeeper:
         """Wait for a person's approval if a budget is used up.
 
         Raises:
-            SagaFailed: It was not given, or the saga was stopped meanwhile.
+            SagaFailed: The approval was not given, or the saga was stopped meanwhile.
         """
         if self.guard.saga.pivoted or self.guard.saga.state is not SagaState.OPEN:
             # A saga that can't be undone is completed, and the user receives the report.
@@ -60,10 +60,10 @@ class BudgetKeeper:
             self.in_day = Used()
 
     def count_in_session(self, model: str, usage: Usage) -> Used:
-        """Count a model call in the session, and return what it has used.
+        """Add a model call to the session's usage, and return the call's tokens and cost.
 
         Raises:
-            SagaFailed: It has no price in a budget's currency.
+            SagaFailed: The model has no price in a budget's currency.
         """
         cost = usage.cost
         money = {cost.currency: in_minor_units(cost.amount, cost.currency)} if cost else {}
@@ -117,7 +117,7 @@ class BudgetKeeper:
 
 
 class ModelLog:
-    """Takes each decision once, however many requests carry it.
+    """Audits a client's model calls and counts them against budgets, once each, however often they are reported.
 
     Attributes:
         usage: By model, since the saga or its current turn began.
@@ -169,7 +169,7 @@ class ModelLog:
                 self._remember(keeper)
 
     async def close(self) -> None:
-        """Wait until the tenant's day has counted the last calls."""
+        """Wait until all model calls are counted against the tenant's daily budget."""
         if self._counting:
             await asyncio.gather(*self._counting, return_exceptions=True)
 

@@ -52,7 +52,7 @@ HAS_ENDED = "the transaction has ended"
 
 @dataclass
 class _Unanswered:
-    """A request whose client has learned only that it is pending, or that it waits ``behind`` a step that is."""
+    """A request that was answered only with "pending". ``behind`` is the other pending step that blocks it, if any."""
 
     id: str
     reply: asyncio.Task[Reply]
@@ -163,7 +163,7 @@ class ApplicationSaga:
         self._check_client(request.client)
 
     def _check_client(self, number: int) -> None:
-        """A client that was given up may still be running, and its model may have chosen other calls."""
+        """Reject a request from a replaced client, which may still be running and may have chosen other calls."""
         if number != self._client:
             raise ApplicationError("another worker has taken this run over")
 
@@ -236,7 +236,7 @@ class ApplicationSaga:
                 await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
 
     async def _answer_requests(self) -> None:
-        """Once the saga is decided and no request runs, publish how it has ended.
+        """Publish the final ``Ended`` result, once the saga is decided and no request is running.
 
         A commit is answered by the workflow task that records it, which also schedules its audit entries.
         """
@@ -269,7 +269,7 @@ class ApplicationSaga:
 
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
-        """Keep the client's notes, and wait for it longer than its lease."""
+        """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
         self._record(pause)
         if pause.client != self._client:
             return
@@ -292,7 +292,7 @@ class ApplicationSaga:
 
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
-        """What ``resume`` returns, also after the end."""
+        """Return the client's notes and finished calls, as ``resume`` does. Works after the saga has ended too."""
         # An orphan or a script may have its effect at any time, so the client has to account for it.
         running = {identity for identity, step in self._identities.items() if step.orphaned} | self._alone
         known = dict.fromkeys((*self._identities, *self._results, *self._alone))
@@ -402,7 +402,7 @@ class ApplicationSaga:
 
     @asynccontextmanager
     async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:
-        """A request that may undo steps runs ``alone``, or it could undo those of another."""
+        """Wait until a request may run, and mark it as in flight. One that may undo steps must run ``alone``."""
 
         def must_wait() -> bool:
             return identity in self._in_flight or bool(
@@ -537,7 +537,7 @@ class ApplicationSaga:
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:
-        """The decision about a call. Any refusal stands; an approval covers only the arguments and price it showed."""
+        """Return the answer to a call's approval, if any. A grant covers only the arguments and price it showed."""
         if request.approved is False:
             return Consent("refused", by="user", reason=details.reason)
         if question := self._questions.get(details.identity):

@@ -122,7 +122,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
 
 
 def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> tuple[JsonObject | None, CallFailure]:
-    """What the undo of a call gets as its result, and why the call is not done."""
+    """Convert a call's error into the result to pass to its undo, and a ``CallFailure``."""
     failure = CallFailure(message=masked_refusal(well_formed(str(error))))
     if isinstance(error, PresumedRefusal):
         outcome = Outcome.UNKNOWN if tool.undo and tool.undoes_by_key else Outcome.REFUSED
@@ -184,7 +184,7 @@ def _recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
 
 
 async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
-    """Call again, after asking whether an earlier attempt had its effect; it may also still be running."""
+    """Retry a call, unless the probe finds an earlier attempt's result. That attempt may still be running."""
     if tool.probe:
         try:
             probed = await tool.probe(call, args)
@@ -243,7 +243,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
 
 
 async def _check_not_restored(call: StepContext) -> None:
-    """Refuse an undo by a run that has closed its record before, which only a restore of Temporal explains."""
+    """Refuse an undo if this run's record exists and is not ``compensated``: Temporal was restored from a backup."""
     info, closed = activity.info(), None
     if (info.workflow_id, execution_of(info.workflow_run_id or "")) == (call.saga_id, call.execution):
         # A rollback must not depend on the database.
@@ -315,13 +315,13 @@ def _owns(tool: AnyTool) -> Activity:
 
 
 def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:
-    """The call with the number of this attempt, which counts those of earlier activities."""
+    """Return the call with its attempt number, counting the attempts of earlier activities too."""
     return call.model_copy(update={"attempt": call.attempt - 1 + activity.info().attempt + repeated})
 
 
 @asynccontextmanager
 async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[Callable[[Phase], None]]:
-    """Yields a function by which a body that raises nothing says that it is not done."""
+    """Report the body's start and end to ``watcher``. Yields a function that overrides the end phase ``done``."""
     ended: list[Phase] = ["done"]
     if watcher is None:
         yield ended.append
@@ -370,7 +370,7 @@ def _log_if_shortened(error: ToolUnavailable) -> None:
 
 @asynccontextmanager
 async def _time_limit() -> AsyncGenerator[None]:
-    """End the body when its start-to-close is over.
+    """Interrupt the body with ``ToolUnavailable`` when the activity's start-to-close timeout expires.
 
     By then the server has given up the attempt, but the attempt would only learn it from its next heartbeat. Until then
     it could begin a call that the provider can't tell from a valid one.

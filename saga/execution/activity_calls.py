@@ -59,7 +59,7 @@ _CALLER_GONE = timedelta(seconds=3)
 """How long an undo or a probe waits for the process that made its call, before another process may run it."""
 
 _ONLY_ATTEMPT_LOST_AFTER = timedelta(seconds=10)
-"""Giving up a call that is not repeated rolls its saga back, so a worker that only stalls gets more time."""
+"""The heartbeat timeout of a call with one attempt. It is longer, because a timeout rolls the saga back."""
 
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
@@ -188,7 +188,7 @@ async def call_undo(step: Step, *, attempt: int | None = None, spent: bool = Fal
 
 
 async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -> T:
-    """Run an activity in the process that made the call while that lives: no other is sure to reach the same world."""
+    """Run an activity in the process that made the call, or anywhere if that is gone. Environments may differ."""
     if step.call.queue is not None and not step.caller_gone:
         try:
             return await execute(task_queue=step.call.queue, schedule_to_start_timeout=_CALLER_GONE)
@@ -220,7 +220,7 @@ class LateResult(Frozen):
 
 
 class LateAttempts:
-    """Follows the attempts of one worker to their real end."""
+    """Tracks a worker's attempts until they really end, which may be after Temporal has given them up."""
 
     def __init__(self) -> None:
         self._attempts: dict[asyncio.Task[JsonObject], str] = {}
@@ -260,7 +260,7 @@ class LateAttempts:
 
 
 async def in_thread(function: Callable[[], T]) -> T:
-    """Run a blocking function. In an attempt that is followed, a cancel does not hide that its thread runs on."""
+    """Run a blocking function in a thread. Under ``LateAttempts.run``, wait for it even after a cancel."""
     if not _followed.get():
         return await asyncio.to_thread(function)
     cancelled = False
@@ -287,7 +287,7 @@ async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject
 
 
 async def report_late(client: Client, late: LateResult) -> None:
-    """Have an effect undone whose result its saga has missed. Keeps trying while Temporal is unreachable."""
+    """Start a workflow that undoes an effect whose result the saga missed. Retries while Temporal is unreachable."""
     call = late.call
     while True:
         try:

@@ -1,4 +1,4 @@
-"""An undo and its evidence: before it, that the effect is this call's, and after it, that the effect is gone."""
+"""Runs undos with checks: beforehand that the effect belongs to the call, and afterwards that it is gone."""
 
 import asyncio
 import hashlib
@@ -176,7 +176,7 @@ async def _ask(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[Base
 
 
 def read_environment() -> dict[str, str]:
-    """Digests of the working folder, and of the variables that name a place, without the passwords in URLs."""
+    """Hash the working folder and the variables that name a host, account or the like, without URL passwords."""
     values = {"working folder": str(Path.cwd())}
     for name, value in os.environ.items():
         words = {*name.upper().split("_")}

@@ -43,7 +43,7 @@ class Executor:
         principal: On whose behalf it runs; a recovered saga keeps that of its steps.
         session: The conversation that it belongs to, if any.
         recovered: The id and the steps of a saga whose own workflow is gone, to undo it from this workflow.
-        finishes_after_pivot: Whether a cancel no longer interrupts its steps then. An agent must remain stoppable.
+        finishes_after_pivot: Whether steps ignore a cancel after the pivot. Off for agents, which must stay stoppable.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Executor:
         return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
 
     def expect_irreversible(self, steps: int | None) -> None:
-        """Set how many irreversible steps a plan has. If it is stopped between them, it needs attention.
+        """Set how many irreversible steps a plan has. A saga that is stopped between them needs attention.
 
         Without a plan, nobody knows the remaining steps: after its pivot, a saga commits only by reaching its end.
         """
@@ -107,7 +107,7 @@ class Executor:
         self._ledger.undeclared = tools
 
     def note_answer(self, answer: JsonObject) -> None:
-        """Set what the saga's record keeps for a repeat of its request."""
+        """Set the answer that the saga's record keeps for a repeated request."""
         self._ledger.answer = answer
 
     def register(
@@ -378,7 +378,7 @@ async def roll_back(ledger: Ledger) -> None:
 
 
 def _awaits_probe(step: Step) -> bool:
-    """Whether only an outage hides a call's outcome. One that was accepted as pending may finish at any time."""
+    """Whether a call's outcome is unknown only because its probe is unavailable. Never true of a pending call."""
     return step.outcome is Outcome.UNKNOWN and step.probe_unavailable and step.call.reference is None
 
 
@@ -394,7 +394,7 @@ async def undo_all_steps(ledger: Ledger) -> None:
 async def go_back(ledger: Ledger, step_no: int) -> None:
     """Undo the steps after a savepoint, up to the first failure.
 
-    It waits for second checks: once the saga has repeated a call, they could take its effect for a late one.
+    Also runs the second checks: later, they could mistake a repeated call's effect for a late one.
     """
     await undo_steps_after(ledger, step_no, stop_at_failure=True)
     later, waited = ledger.steps[step_no:], timedelta()
@@ -427,7 +427,7 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
 
 
 async def hold_residuals(ledger: Ledger) -> None:
-    """Hand what is not undone yet to a workflow that outlives this one, so that the saga's caller gets its answer."""
+    """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
     steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
     workflow_id = f"{RESIDUALS}{ledger.saga_id}"
     while True:

@@ -52,7 +52,7 @@ _REPEATED_BYTES = 128_000
 
 
 class Journal:
-    """One workflow's entries about one saga. They are appended if the worker that closes the saga has a log."""
+    """Collects one workflow's audit entries about a saga, and appends them at its close if the worker has a log."""
 
     def __init__(self, saga_id: str, principal: Principal = ANONYMOUS) -> None:
         self._saga_id, self._principal = saga_id, principal
@@ -63,20 +63,20 @@ class Journal:
         self._with_outcome: set[Step] = set()
 
     def record_message(self, text: str, *, by: str) -> None:
-        """A person sent the message that the saga acts on. ``by`` is their account."""
+        """Record the message that the saga acts on. ``by`` is the sender's account."""
         self._add(MessageEntry, f"customer:{by}", text=digest(text))
 
     def record_decision(self, agent: str, *, model: str, prompt: str, reply: str) -> None:
-        """A model replied. ``prompt`` is the digest of everything it received, and ``reply`` that of its answer."""
+        """Record a model call. ``prompt`` and ``reply`` are the digests of its whole input and of its answer."""
         self._add(DecisionEntry, f"agent:{agent}", model=model, prompt=prompt, reply=reply)
 
     def record_verdict(self, tool: str, args: str, *, rule: str, verdict: Ruling, step_no: int | None = None) -> None:
-        """The guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless the call becomes a step."""
+        """Record the guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless it becomes a step."""
         call = {"step_no": step_no, "tool": tool, "args": args, "principal": self._principal}
         self._add(VerdictEntry, "guard", rule=rule, verdict=verdict, **call)
 
     def record_step(self, step: Step, *, needs_approval: bool = False) -> None:
-        """A call became a step. Records the guard's verdict and the step."""
+        """Record a new step, and the guard's verdict on it."""
         if not self._enabled:
             return
         actor = f"agent:{step.call.agent}" if step.call.agent else "executor"
@@ -86,7 +86,7 @@ class Journal:
         self._add(StepEntry, actor, step, tool=step.tool.name, effect=step.tool.effect, args=args)
 
     def record_approval(self, step: Step, *, granted: bool, by: str, reason: str) -> None:
-        """A step was approved, refused, or not decided in time. ``by`` is an actor."""
+        """Record that a step was approved, refused, or not decided in time. ``by`` is an actor."""
         self._add(ApprovalEntry, by, step_no=step.no, granted=granted, reason=digest(reason) if reason else None)
 
     def record_recovered_steps(self, steps: list[Step]) -> None:
@@ -96,27 +96,27 @@ class Journal:
             self.record_outcome(step)
 
     def record_outcome(self, step: Step) -> None:
-        """A forward call has an outcome. Recorded once per step."""
+        """Record a forward call's outcome, once per step."""
         if self._enabled and step not in self._with_outcome:
             self._with_outcome.add(step)
             ended = {"outcome": step.outcome or Outcome.UNKNOWN, "repeated": step.was_done_before}
             self._add(OutcomeEntry, step.completed_by, step, result=result_digest(step), **ended)
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
-        """A compensation finished or failed."""
+        """Record that an undo finished or failed."""
         ended = {"compensation": step.compensation, "verified": step.verified}
         self._add(UndoEntry, actor, step, undo_no=step.undo_no or 1, **ended)
 
     def record_recovery(self, closed_as: str, state: SagaState) -> None:
-        """The janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
+        """Record that the janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
         self._add(RecoveryEntry, "janitor", closed_as=closed_as, found=state)
 
     def record_revocation(self, by: str, reason: str) -> None:
-        """A committed saga is being revoked."""
+        """Record that a committed saga is being revoked."""
         self._add(RevokeEntry, by, reason=digest(reason))
 
     def record_residual(self, step: Step, *, decision: str, by: str, reason: str) -> None:
-        """An effect remains (``decision="left"``), or an operator decided on it."""
+        """Record that an effect remains (``decision="left"``), or an operator's decision about it."""
         hashed = digest(reason) if reason else None
         self._add(ResidualEntry, by, step, tool=step.tool.name, decision=decision, reason=hashed)
 
@@ -185,7 +185,7 @@ def result_digest(step: Step | RecordedStep) -> str | None:
 
 
 class InFlight:
-    """Bounds the bytes of arguments that running calls have: calls that start together travel in one message."""
+    """Limits the total argument size of running calls, because calls that start together travel in one message."""
 
     def __init__(self) -> None:
         self._bytes: dict[Step, int] = {}
@@ -212,7 +212,7 @@ def too_large(step: Step) -> str | None:
 
 
 def limit_reached(steps: int) -> str | None:
-    """Why a saga that has ``steps`` steps may take no other one: its history might not have room to undo them."""
+    """Return why a saga with ``steps`` steps is full, or None. The limits leave its history room for the undos."""
     info = workflow.info()
     size, events = info.get_current_history_size(), info.get_current_history_length()
     why = None
@@ -229,7 +229,7 @@ def limit_reached(steps: int) -> str | None:
 
 
 def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[RecordedStep, ...]:
-    """The steps, in order. Those that exceed the budget lose arguments and result, which the saga's histories have.
+    """Return the steps, dropping the arguments and results that exceed the budget. The histories still have them.
 
     Args:
         steps: The steps; one that is slim already stays slim.

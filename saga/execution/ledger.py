@@ -28,13 +28,13 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import Effect, JsonObject, Outcome, Principal, SagaOptions
 
 _RECORD_BYTES = 128_000
-"""Of arguments and results in the append's input, which also has the entries; it reads the others from history."""
+"""The record's budget for arguments and results. The append activity reads the rest from the history."""
 
 NOT_YET, NOT_AWAITED, INVALID = "NotYet", "NotAwaited", "InvalidCompletion"
 """Why a completion is rejected: its step is busy, does not wait for it, or will never take it."""
 
 _MAX_HINTS = 200
-"""Later hints are left to the regular checks, so that they can't fill the history."""
+"""How many hints (completions with status ``changed``) a workflow accepts, so that they can't fill its history."""
 
 
 class Ledger:
@@ -143,14 +143,14 @@ def check_signature(completion: Completion, approver: str) -> None:
 
 
 def check_reference(completion: Completion, reference: str | None) -> None:
-    """Raise ``ApplicationError`` if a completion names another request than its step has made."""
+    """Raise ``ApplicationError`` if a completion's provider reference differs from its step's."""
     if reference is not None and completion.reference not in {None, reference}:
         message = f"{completion.key} has another reference than {completion.reference!r}"
         raise ApplicationError(message, type=INVALID, non_retryable=True)
 
 
 class CompletionHandler:
-    """The update ``countermand.complete``."""
+    """Handles the update ``countermand.complete``, which reports on a pending call or undo."""
 
     def __init__(self, steps: Callable[[], Sequence[Step]], approver: str) -> None:
         self._steps, self._approver, self._hints = steps, approver, 0

@@ -26,7 +26,7 @@ def first_reached_after_reset(point: str) -> bool:
 
 
 async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause | None:
-    """Why a saga that was reset can't continue from what its earlier runs did; None if it can.
+    """Return why a saga that was reset conflicts with its earlier runs; None if it can continue.
 
     An earlier run may have begun to undo a step that this run counts as done, or is about to call. And where this run
     decided differently (a model is asked again), an earlier run's effect is missing from its ledger. Either way only a
@@ -87,7 +87,7 @@ async def newest_run(workflow_id: str) -> str | None:
 
 
 async def reset_since(workflow_id: str, run_id: str) -> bool:
-    """Whether another workflow was reset since it had this newest run."""
+    """Whether another workflow was reset since ``run_id`` was its newest run."""
     newest = await workflow.execute_activity(
         newest_run,
         workflow_id,

@@ -42,7 +42,7 @@ SETTLED = "countermand.settled"
 """The signal that tells a saga's conversation how its rollback has ended."""
 
 FINISHED = "countermand.finished"
-"""The update by which an application says that the run of a saga that had stopped has now reached its end."""
+"""The update by which an application reports that it has finished the run of a saga that stopped after its pivot."""
 
 _OPERATOR_WAITS = timedelta(seconds=10)
 
@@ -50,7 +50,7 @@ SLOW_AFTER = timedelta(minutes=5)
 """A rollback that still retries an undo after this time is slow."""
 
 SLOW = "countermand.slow"
-"""In the memo of a saga's residuals while their rollback is slow. An undo that is pending at its provider is not."""
+"""The memo key that is set while a rollback is slow. An undo that is pending at its provider does not count."""
 
 _WHY = {ResidualStatus.IN_DOUBT: "is in doubt", ResidualStatus.FAILED: "could not be undone"}
 
@@ -90,7 +90,7 @@ class Decision(Frozen):
     signature: Signature = ""
 
     def signed_content(self, saga_id: str) -> bytes:
-        """What the signature covers: everything, and the saga."""
+        """Return the bytes to sign: all other fields, and the saga's id."""
         return canonical({**self.model_dump(mode="json", exclude={"signature"}), "saga": saga_id})
 
 
@@ -109,7 +109,7 @@ class Decided(Frozen):
 
 
 class ResidualsInput(Frozen):
-    """A saga's steps; those that may still be in effect are its residuals."""
+    """The input of ``ResidualsWorkflow``: a saga's steps. Those that may still be in effect are its residuals."""
 
     saga_id: str
     cause: Cause | None
@@ -192,7 +192,7 @@ class ResidualsWorkflow:
                     return
 
     def _due(self) -> list[Step]:
-        """The steps whose undo or second check can begin now; one for each number, which names its activity."""
+        """Return the steps whose undo or second check can begin now, at most one per step number (the activity id)."""
         if self._deciding.locked():
             return []
         waiting = waiting_undos(self._steps)
@@ -286,7 +286,7 @@ class ResidualsWorkflow:
 
     @workflow.update(name=FINISHED)
     async def finished(self, by_saga: str) -> SagaReport:
-        """Commit after all, since the run was resumed, in the saga ``by_saga``. Its application decides commits."""
+        """Commit a saga that stopped after its pivot, if it is intact, because ``by_saga`` has finished its run."""
         async with self._deciding:
             if self._is_whole() and can_go_forward(self.report().saga) and all(s.call.request for s in self._held):
                 self._record_left()
@@ -371,7 +371,7 @@ class ResidualsWorkflow:
 
 
 async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
-    """These steps need a person's decision from now on."""
+    """Notify operators that these steps need a decision."""
     left = "; ".join(
         f"step {step.no} ({step.tool.name}) {_WHY.get(step.residual().status, 'is in effect')}" for step in steps
     )
@@ -383,7 +383,7 @@ async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
 
 
 async def alert_slow_rollback(saga_id: str, step: Step) -> None:
-    """This step's undo is still being retried."""
+    """Notify operators that a step's undo or probe is still being retried, at most once per tool and hour."""
     body = (
         f"The {'probe' if step.irreversible else 'undo'} of step {step.no} of saga {saga_id} is still being retried. "
         "See all such sagas: countermand saga list --state compensating"

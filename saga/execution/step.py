@@ -29,7 +29,7 @@ from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 
 _CHECKS = 60
-"""The longest pause is this part of the wait. A check adds 11 events, so no wait adds 1,000 to its history."""
+"""Pauses grow to at most 1/60 of the wait. A check adds 11 events, so no wait adds 1,000 to the history."""
 
 _WAIT_EVENTS, _WAIT_BYTES = 5_000, 5_000_000
 """Pauses grow tenfold whenever the history has grown by this much, which leaves it room for the undos."""
@@ -45,10 +45,10 @@ _HEALING_EVENTS, _HEALING_BYTES = 4_000, 4_000_000
 
 @dataclass
 class Wait:
-    """A step's wait for its provider.
+    """The state of a step's wait for a call or undo that is pending at its provider.
 
     Attributes:
-        listening: No check is under way, so that a completion can't contradict its answer.
+        listening: A completion is accepted now. False during a check, whose answer it could contradict.
         hinted: The next check is due now.
         overdue: The latest check began after the deadline.
     """
@@ -89,7 +89,7 @@ class Wait:
 
 @dataclass
 class Healing:
-    """The attempts at one undo; they end ``limit`` after the first."""
+    """Schedules the background retries of one undo, with backoff, for up to ``limit``."""
 
     limit: timedelta
     began: datetime = field(default_factory=workflow.now)
@@ -119,17 +119,17 @@ class Step:
     """One tool call: its arguments, its outcome, and the state of its undo.
 
     Attributes:
-        locking: It waits for its locks, so nothing was sent yet.
+        locking: The step waits for its locks, so nothing was sent yet.
         stopped: The rollback has stopped the call, and undoes it next.
         withdrawn: Its client has stopped this call alone.
-        healing: The attempts at its undo in the background, while they go on.
+        healing: The schedule of its undo's background retries, while they go on.
         first_undo: How the first undo ended, once the second check has begun.
-        failed_undo: When an earlier undo was done that the provider reverted later.
+        failed_undo: The time of an earlier undo that the provider later reverted.
         left_out: The digests of arguments and result, where the step was handed over without them.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         probe_unavailable: Its latest probe failed, but a later one may get an answer.
         evidence: What its latest undo has shown.
-        partly_done: Its tool has said so.
+        partly_done: The tool has reported that the call had only a part of its effect.
         caller_gone: The process that made the call takes no more work.
         lease: How long that process may be silent before it counts as dead.
         adoptable: If that process is lost, another one sends the call again.
@@ -139,7 +139,7 @@ class Step:
         completed_by: Who reported the call's outcome, for the audit log.
         queued: The call is in the outbox, or was when the saga ended.
         action: With ``once_per``, the name of its business action.
-        claims: It has asked for the right to do that action.
+        claims: The step has tried to claim that action.
         repeated: The action was done before, so its call is never made: it has no effect, and is no pivot.
         task: The task that runs the call; None before it is launched.
     """
@@ -179,7 +179,7 @@ class Step:
 
     @classmethod
     def of(cls, recorded: RecordedStep, tools: Toolset) -> Self:
-        """A step of another workflow or run, read from its history.
+        """Rebuild a step of another workflow or run from its recorded form.
 
         Raises:
             ToolMissing: The step's tool is not in ``tools``.
@@ -203,7 +203,7 @@ class Step:
         )
 
     def recorded(self) -> RecordedStep:
-        """The step in the form in which another workflow takes it over."""
+        """Return the step in serializable form, for the record or for another workflow."""
         return RecordedStep(
             tool=self.tool.name,
             call=self.call,
@@ -249,7 +249,7 @@ class Step:
 
     @property
     def was_done_before(self) -> bool:
-        """Whether it has got the result of an earlier call."""
+        """Whether the step reused the result of an earlier call (``once_per``)."""
         return self.repeated and self.outcome is Outcome.DONE
 
     @property
@@ -302,7 +302,7 @@ class Step:
         return self.outcome is Outcome.UNKNOWN and not identified
 
     def adopt(self, *, queue: str, request: str) -> None:
-        """Move an orphan to another process, which repeats its call if that is safe."""
+        """Move an orphaned step to another process, which repeats the call if that is safe."""
         self.call, self.orphaned = self.call.model_copy(update={"queue": queue, "request": request}), False
         if self.attempts is not None and self.tool.repeatable:
             self.attempts.cancel()
@@ -350,7 +350,7 @@ class Step:
         )
 
     def residual(self, waits_for: "Step | None" = None) -> Residual:
-        """The step as an effect that is not known to be gone; ``waits_for`` is the step to be undone before it."""
+        """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
         name, undo, error = self.tool.name, self.tool.undo_name, as_one_line(self.undo_error)
         pending = self.compensation is Compensation.PENDING
         if self.in_doubt:

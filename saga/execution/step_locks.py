@@ -48,7 +48,7 @@ class StepLocks:
 
     @property
     def waits(self) -> tuple[LockWait, ...]:
-        """The locks that it waits for now."""
+        """The locks that the workflow is waiting for."""
         waiting = (answer for answer in self._answers.values() if answer.state == "waiting" and answer.lock)
         return tuple(
             LockWait(
@@ -119,7 +119,7 @@ class StepLocks:
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
     async def _wait(self, shard: str, request: Request, within: timedelta) -> tuple[Answer, timedelta]:
-        """The last answer to a request, and the time that is left."""
+        """Wait up to ``within`` for a lock request to be decided. Return the last answer and the time left."""
 
         def is_decided() -> bool:
             return self._answers[request.id].state != "waiting"
@@ -144,7 +144,7 @@ class StepLocks:
 
 
 def _by_shard(steps: Iterable[Step]) -> dict[str, dict[str, tuple[str, ...]]]:
-    """The names of locks by workflow and step key. In this order, two calls can't deadlock with each other."""
+    """Group the steps' lock names by shard and step key. Shards are sorted, so that two calls can't deadlock."""
     shards: dict[str, dict[str, tuple[str, ...]]] = {}
     for step in steps:
         for shard, names in groupby(sorted(step.call.locks, key=shard_of), shard_of):
@@ -186,16 +186,16 @@ async def _release(shard: str, release: Release) -> None:
 
 
 async def find_earlier(tool: AnyTool, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
-    """What is known of a call's action now, without its lock. Raises ``ToolRefused`` if that can't be found out."""
+    """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
     earlier = await _find_earlier(tool, args, tenant)
     return _among(steps, earlier.name) or earlier
 
 
 async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
-    """Holding its lock, give a step the result of the earlier call, or else the right to make its own.
+    """Claim a step's ``once_per`` action, or give the step the earlier call's result. The step must hold its lock.
 
     Raises:
-        ToolRefused: It gets neither.
+        ToolRefused: The earlier call is undecided, in doubt, or was undone just now.
     """
     earlier = _among(steps, step.action, before=step.no)
     if earlier is None:
@@ -215,7 +215,7 @@ async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
 
 
 def _among(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
-    """What the saga's own steps say. A step can't rely on a later one, which ``undo_to`` may undo without it."""
+    """Look up an action in the saga's own steps. A later step counts as undecided: ``undo_to`` may undo it alone."""
     for step in steps:
         if step.action == name and step.claims and not step.settled:
             done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE

@@ -45,14 +45,14 @@ class StepRunner:
             self._ledger.locks.release([step])
 
     async def _gets_turn(self, step: Step) -> bool:
-        """Wait for the steps and the sagas that come first; if the step's turn never comes, record why."""
+        """Wait for a step's locks and, if it is irreversible, for parallel steps. Return whether it may go on."""
         if step.irreversible and not await self._siblings_done(step):
             step.refuse(PARALLEL_FAILED)
             return False
         return not step.call.locks or await self._lock(step)
 
     async def _may_run(self, step: Step) -> bool:
-        """Wait until the call may be sent; where it may never be, record why."""
+        """Make the last checks, and wait for room to send the call. On failure, record why and return False."""
         if step.irreversible and self._cancelled_while_waiting():
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
             return False
@@ -74,7 +74,7 @@ class StepRunner:
         return True
 
     async def _lock(self, step: Step) -> bool:
-        """Wait for a step's locks; whether it may run. With ``once_per``, it may get an earlier result instead."""
+        """Take a step's locks, and return whether it may run. With ``once_per``, it may get an earlier result."""
         if len(step.call.locks) > MAX_LOCKS:
             step.refuse(f"not run: it needs more than {MAX_LOCKS} locks: divide it into several calls")
             return False
@@ -101,7 +101,7 @@ class StepRunner:
         return step.outcome is None
 
     async def _siblings_done(self, step: Step) -> bool:
-        """Wait for the steps that run in parallel with an irreversible one; whether all of them were done.
+        """Wait for the steps that run in parallel with an irreversible one, and return whether all succeeded.
 
         Of two irreversible steps the later one waits for the earlier one.
         """
@@ -145,7 +145,7 @@ class StepRunner:
             await self._apply_failure_policy(step, step.failure)
 
     async def _call_until_answered(self, step: Step) -> StepOutput:
-        """A call whose process is lost is repeated, with the same key, by the process that adopts it."""
+        """Make the forward call. If its process is lost, repeat it, with the same key, in the one that adopts it."""
         while True:
             request = step.call.request
             try:
@@ -159,7 +159,7 @@ class StepRunner:
                 step.stray_attempt = True
 
     async def _call_until_not_busy(self, step: Step) -> StepOutput:
-        """A call that its provider has turned away had no effect, so it can be made again even without a key."""
+        """Make the forward call, and retry while the provider is busy. Such a call had no effect, so needs no key."""
         pause, left = timedelta(seconds=1), BUSY_ATTEMPTS
         while True:
             output, left = await call_forward(step, max_attempts=self._ledger.options.max_attempts), left - 1
@@ -172,7 +172,7 @@ class StepRunner:
             pause *= 2
 
     async def _undo_known_part(self, step: Step) -> None:
-        """Undo what the result of a failed call names. The rest is like any call that got no answer."""
+        """Undo the part of a failed call that its result identifies, then treat the call as unanswered."""
         try:
             if step.result is not None and step.tool.undo and not (step.tool.undoes_by_key or step.stopped):
                 await undo_step(self._ledger, step)
@@ -181,7 +181,7 @@ class StepRunner:
             step.stray_attempt, step.evidence = True, "returned"
 
     async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
-        """Fail the saga, unless its tool is allowed to fail and leaves no effect."""
+        """Fail the saga for a failed step, unless the call was refused or is allowed to fail, and leaves no effect."""
         # A refusal is returned to the caller, who may choose differently: the saga continues.
         rolls_back = step.tool.on_failure == "rollback" and failure.kind is not CauseKind.REFUSED
         if not rolls_back and step.outcome is Outcome.UNKNOWN and step.tool.undo is not None:

@@ -24,7 +24,7 @@ SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER)
 
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
-    """The result of a request, or None if Temporal does not find what it is about; other errors are raised."""
+    """Await a request and return its result, or None if Temporal answers NOT_FOUND. Other errors are raised."""
     try:
         return await request
     except RPCError as error:

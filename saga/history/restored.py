@@ -1,4 +1,4 @@
-"""What a restore leaves in Temporal: workflows that it has stopped, and sagas that it holds for a person."""
+"""The traces of a backup restore in Temporal: terminated workflows, and sagas held for an operator's decision."""
 
 from typing import NoReturn
 
@@ -12,13 +12,13 @@ from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, Outcome, StepContext
 
 RESTORED = "countermand.restored"
-"""In the memo of the residuals of a saga that a restore has held. The janitor never undoes such a saga."""
+"""The memo key that marks the residuals workflow of a saga held after a restore. The janitor never undoes that saga."""
 
 STOPPED = "it was running in a backup that was restored"
 """The reason with which a restore terminates a workflow."""
 
 _LAST = 999
-"""No saga has a step with this number."""
+"""The step number of ``AFTER_BACKUP``, higher than that of any real step."""
 
 
 def _never_called(*_given: object) -> NoReturn:
@@ -33,18 +33,18 @@ AFTER_BACKUP = Tool(
     result=Frozen,
     forward=_never_called,
 )
-"""Every held saga has it as a step in doubt, so that undoing the known steps does not make it ``compensated``."""
+"""A placeholder tool. Each held saga gets a step of it in doubt, so undoing its known steps can't end the rollback."""
 
 
 def after_backup(like: StepContext) -> RecordedStep:
-    """The step that represents the unknown rest of a call's saga."""
+    """Build the placeholder step for whatever the saga of the call ``like`` did after the backup."""
     key = StepKey(like.saga_id, like.execution, _LAST)
     call = StepContext(**key._asdict(), key=str(key), principal=like.principal, session=like.session)
     return RecordedStep(tool=AFTER_BACKUP.name, call=call, args={}, outcome=Outcome.UNKNOWN, stray_attempt=False)
 
 
 def for_a_person(step: RecordedStep) -> RecordedStep:
-    """The step without an undo or a second check that would run by itself."""
+    """Return the step changed so that no undo or second check runs until an operator decides."""
     if step.compensation is Compensation.PENDING:
         begun = {
             "compensation": Compensation.FAILED,
@@ -57,7 +57,7 @@ def for_a_person(step: RecordedStep) -> RecordedStep:
 
 
 async def was_held(client: Client, saga_id: str, run_id: str | None = None) -> bool:
-    """Whether a restore has held a saga's run, by default its newest. That stays true once a person has settled it."""
+    """Return True if a saga's run (by default the newest) was held after a restore, even if it is settled by now."""
     residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
     if residuals is None or RESTORED not in residuals.raw_info.memo.fields:
         return False

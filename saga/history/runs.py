@@ -31,7 +31,7 @@ OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CLOSES_WITHIN = 3.0
-"""Seconds. A saga that has a worker waits for the audit log for two at most."""
+"""Seconds to wait for a committed saga's workflow to close. With a worker, it waits at most 2 s for the audit log."""
 
 _CACHED_SAGAS = 4
 """Sagas whose steps a process caches: a rollback reads the same saga once per step."""
@@ -76,8 +76,8 @@ async def describe_workflow(
 ) -> WorkflowExecutionDescription | None:
     """Describe a run of a workflow id, by default the newest; None if there is none.
 
-    An application learns of its commit while the saga still writes its audit entries. This waits for them, so that
-    whoever has seen "committed" finds a saga that has ended.
+    If an application's saga has committed but is still writing its audit entries, this waits briefly for it to close,
+    so that a caller who has seen "committed" finds a saga that has ended.
     """
     handle = client.get_workflow_handle(workflow_id, run_id=run_id)
     run = await if_found(handle.describe())
@@ -190,7 +190,7 @@ async def holds_locks(client: Client, workflow_id: str) -> bool:
         return residuals is not None and residuals.status is WorkflowExecutionStatus.RUNNING
     if first and first.status is WorkflowExecutionStatus.RUNNING:
         return True
-    # A workflow that completes has started its successor before, so none is missed in this order.
+    # A workflow starts its successor before it completes, so checking them in this order misses none.
     saga_id, last = saga_id_of(workflow_id), first
     for prefix in (RECOVER, RESIDUALS):
         successor = await describe_workflow(client, f"{prefix}{saga_id}")
@@ -208,11 +208,11 @@ def _state(execution: WorkflowExecutionDescription) -> str | None:
     return execution.typed_search_attributes.get(SAGA_STATE)
 
 
-# A closed saga as its record has it, for when Temporal has deleted its history.
+# The stored record of a closed saga, for use after Temporal has deleted its history.
 
 
 class ClosedSaga(Frozen):
-    """How a workflow left a saga, with everything that its undos need. Reads are not kept."""
+    """A saga's state when one of its workflows closed, with all that its undos need. Read-only steps are omitted."""
 
     id: str
     state: SagaState
@@ -235,11 +235,11 @@ class ClosedSaga(Frozen):
 
 
 class ClosedSagas(Interceptor, ABC):
-    """Attaches the record to a client, as ``ToolsetInterceptor`` does tools. It intercepts no call."""
+    """The interface of the store of closed sagas. It is an interceptor only so that a client can carry it."""
 
     @abstractmethod
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
-        """One execution of a saga until it is deleted, or the newest until it expires; the client decrypts it."""
+        """Return the record of ``execution``, or by default the newest unexpired one; None if there is none."""
 
     @abstractmethod
     async def why_gone(self, saga_id: str) -> str | None:
@@ -251,7 +251,7 @@ class ClosedSagas(Interceptor, ABC):
 
 
 def closed_sagas_of(client: Client) -> ClosedSagas | None:
-    """The record that a client was connected with; None without an audit log."""
+    """Return a client's store of closed sagas, or None if it has no audit log."""
     interceptors = client.config(active_config=True)["interceptors"]
     return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
 

@@ -80,7 +80,7 @@ class RecordedStep(Frozen):
 
     @property
     def in_effect(self) -> bool:
-        """Whether its call was neither refused nor undone. Only its tool knows whether it is a read."""
+        """Whether the call was neither refused nor undone. This can also be true of a read."""
         return self.outcome is not Outcome.REFUSED and self.compensation not in {Compensation.DONE, Compensation.NOOP}
 
     @property
@@ -114,7 +114,7 @@ async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverte
                 given = await decode(converter, task.input, UndoInput)
                 steps[given.call.step_no] = undone = _start_undo(steps, given, when)
                 if undone.known_part is not None and _has_result(given):
-                    # This undo says nothing about the rest.
+                    # This undo covers only the known part of the effect; the rest may remain.
                     steps[undone.no] = _change(undone, compensation=Compensation.NONE)
                 else:
                     undos[event.event_id] = given.call
@@ -176,7 +176,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
 
 
 def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
-    """Orders undos by certainty. Of two that were done the later counts: the earlier one failed afterwards."""
+    """Return a sort key that ranks undos by certainty, then by end time: a repeated undo replaces the earlier one."""
     order = (Compensation.NONE, Compensation.PENDING, Compensation.FAILED, Compensation.NOOP, Compensation.DONE)
     return order.index(step.compensation), step.undo_ended.timestamp() if step.undo_ended else 0.0
 
@@ -281,7 +281,7 @@ def _awaiting(step: RecordedStep, pending: Pending, when: datetime) -> RecordedS
 
 
 def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when: datetime) -> RecordedStep:
-    """A pending call after news that may end its wait."""
+    """Return a pending step updated with its final result or failure; unchanged if there is neither."""
     if result is None and not failure:
         return step
     failed = Outcome.UNKNOWN if step.stray_attempt else Outcome.REFUSED
@@ -304,7 +304,7 @@ async def _add_completion(
 
 
 async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery | None:
-    """The completion that ends a wait with this event, if any."""
+    """Return the final completion (``done`` or ``failed``) that this event accepted as an update, if any."""
     update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
     delivery = await decode(converter, update.args, Delivery) if update.name == COMPLETE else None
     return delivery if delivery and delivery.completion.status != "changed" else None

@@ -32,7 +32,7 @@ LOCKS = "countermand/locks"
 """The task queue of the workflows."""
 
 SHARDS = tuple(f"{LOCKS}/{no}" for no in range(8))
-"""Their ids. With another number of them, the locks of open sagas would be looked for in the wrong place."""
+"""The ids of the lock workflows. Changing their number would map the locks of open sagas to the wrong ones."""
 
 ANSWER = "countermand.lock_answer"
 """The signal that ends a saga's wait."""
@@ -84,9 +84,9 @@ class Request(Frozen):
 
 
 class Release(Frozen):
-    """Names requests by their ids or their steps' keys, and the ``table`` that has granted them, if that is known.
+    """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
 
-    It spares requests that were made after ``at``, such as a revocation's. So it may arrive late, or twice.
+    Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
     """
 
     keys: tuple[str, ...]
@@ -122,7 +122,7 @@ class LockTable(BaseModel):
             self.waiting[request.id] = request.model_copy(update={"since": since})
 
     def release(self, release: Release) -> None:
-        """Drop the requests that it names, and the steps that it names from other requests."""
+        """Drop the requests that a release names, and remove the steps that it names from other requests."""
         keys = set(release.keys)
         for requests in (self.holds, self.waiting):
             for request in [request for request in requests.values() if request.at <= release.at]:
@@ -173,7 +173,7 @@ def shard_of(name: str) -> str:
 
 @workflow.defn(name="LocksWorkflow")
 class LocksWorkflow:
-    """A share of a namespace's locks.
+    """Keeps one shard of a namespace's locks.
 
     A run that a client starts or a reset creates has no table. It grants nothing, and continues as new with the table
     of the last run that had one, and with the releases that it has received.
@@ -284,7 +284,7 @@ class LockService:
 
     @asynccontextmanager
     async def in_use(self) -> AsyncGenerator[None]:
-        """Surrounds each worker of sagas; after the last one, the worker of the locks stops too."""
+        """Count a saga worker as running during the block. When the last one exits, stop the lock workers."""
         self._users += 1
         try:
             yield
@@ -296,9 +296,9 @@ class LockService:
 
     @activity.defn(name=REQUEST_LOCKS)
     async def request(self, shard: str, request: Request, is_only: bool) -> Answer:
-        """Ask for locks, and release those in the way whose sagas ended without doing so.
+        """Request locks, first releasing any blocking ones whose sagas have ended.
 
-        No saga waits for one that has made only this request, so that one needs no search for a deadlock.
+        ``is_only``: this is the saga's only request, so nobody waits for it, and deadlock detection is skipped.
         """
         client = self._served(activity.client())
         while True:
@@ -337,7 +337,7 @@ class LockService:
         )
 
     def _served(self, client: Client) -> Client:
-        """A client without plugins, for a namespace whose locks this process serves."""
+        """Start this process's lock worker for the client's namespace if needed, and return its plugin-free client."""
         namespace = (client.service_client, client.namespace)
         if namespace not in self._workers:
             worker = Worker(

@@ -31,7 +31,7 @@ REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
 
 Evidence = Literal["returned", "verified", "doubtful"]
-"""What shows that an effect is gone: only that its undo has ``returned``, or also its probe.
+"""The evidence that an effect is gone. ``returned``: its undo returned. ``verified``: its probe confirms it too.
 
 ``doubtful``: the call was done, but the undo or the probe did not find it. The provider may not show it yet.
 """
@@ -45,7 +45,7 @@ RESERVE_LIMIT = "reserve_limit"
 RUN_PLAN_SCRIPT, CONTINUE_SCRIPT, CHECK_ARGUMENTS = "run_plan_script", "continue_script", "check_script_arguments"
 
 MAX_CALLS = 50
-"""Tool calls of one script."""
+"""The maximum number of tool calls in one script."""
 
 
 class StepInput(Frozen):
@@ -61,9 +61,9 @@ class StepInput(Frozen):
 
 
 class CallFailure(Frozen):
-    """Why a call that has answered is not done. With the outcome ``unknown``, its undo runs.
+    """Why a call that returned an answer did not succeed. With the outcome ``unknown``, its undo runs.
 
-    ``busy``: the provider asks for the call to be made later, if it says when, after ``retry_after``.
+    ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
     """
 
     message: Text
@@ -74,7 +74,7 @@ class CallFailure(Frozen):
 
     @property
     def partly_done(self) -> bool:
-        """Whether an effect that a probe finds is not the whole call."""
+        """Whether the call may have had only part of its effect, so that a probe can't prove it complete."""
         return self.outcome is Outcome.UNKNOWN and self.kind is not CauseKind.LIMIT
 
 
@@ -146,7 +146,7 @@ def price_name(tool: AnyTool) -> str:
     return f"{tool.name}.price"
 
 
-# A model's script, and how far it has come: its calls, their answers, and its end.
+# A model's script and its progress: its tool calls, their answers, and its result.
 
 
 class PlanScript(Frozen):

@@ -35,7 +35,7 @@ class ToolError(CountermandError):
     """A tool call failed in a way that the tool itself understands."""
 
     def for_model(self, tool: str) -> str:
-        """Why a call has no result. Only a refusal's own text is meant for a model and its user."""
+        """Return the error text for a model: a refusal's own message, or a generic one for any other error."""
         return str(self) if isinstance(self, ToolRefused) else f"{tool}: {NOT_AVAILABLE}"
 
 
@@ -51,20 +51,20 @@ class ToolBusy(ToolRefused):
 
     @classmethod
     def timed_out(cls, resource: str, waited: timedelta) -> "ToolBusy":
-        """The call has waited as long as it may."""
+        """Build the error for a call whose wait for a lock has timed out."""
         seconds = waited.total_seconds()
         return cls(f"busy: {resource} is still in use by another saga after {seconds:g} s; try again later")
 
     @classmethod
     def deadlocked(cls, resource: str) -> "ToolBusy":
-        """The call gives way in a deadlock."""
+        """Build the error for a call that is refused to break a deadlock."""
         return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
 
 
 class PresumedRefusal(ToolRefused):
-    """An error that usually means no effect, but that its tool has not declared so. An undo by key runs all the same.
+    """An error that probably had no effect, though its tool does not declare it a refusal. An undo by key still runs.
 
-    ``busy``: the provider asks for the call to be made later, if it says when, after ``retry_after``.
+    ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
     """
 
     def __init__(self, message: str, *, busy: bool = False, retry_after: timedelta | None = None) -> None:
@@ -199,7 +199,7 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
 
 
 def unwrapped(error: Exception) -> Exception:
-    """The error to show. The SDK wraps those of a payload folder in one that does not say what is wrong."""
+    """Return the ``CountermandError`` that a Temporal error wraps, such as a payload folder's; else ``error``."""
     cause = error.__cause__
     return cause if isinstance(error, TemporalError) and isinstance(cause, CountermandError) else error
 

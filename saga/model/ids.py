@@ -20,7 +20,7 @@ RESIDUALS = "residuals/"
 """``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
 
 LATE = "late/"
-"""``late/<step key>/<attempt>`` has an effect undone that came after its attempt was given up."""
+"""``late/<step key>/<attempt>`` starts the undo of an effect that arrived after its attempt was abandoned."""
 
 COMPLETION = "completion/"
 """``completion/<step key>/<digest>`` delivers news about a pending call or undo."""
@@ -47,7 +47,7 @@ SWARM_QUEUE = "-swarm"
 RESERVED = frozenset(
     {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, REQUEST))}
 )
-"""No batch or conversation has one of these names: its sagas would be taken for other workflows, or take their ids."""
+"""Names forbidden for batches and conversations: their sagas' ids could collide with those of internal workflows."""
 
 
 # Idempotency keys, and how to recognize them in tool arguments: a key comes from the saga step, never from a model.
@@ -65,7 +65,7 @@ class StepKey(NamedTuple):
 
 
 def execution_of(original_run_id: str) -> str:
-    """What tells a workflow's execution from others under the same id. A reset keeps the original run id."""
+    """Return the id that distinguishes executions which share a workflow id. A reset does not change it."""
     # The start of a UUIDv7 is a time; its end is random.
     return original_run_id[-8:]
 
@@ -77,7 +77,7 @@ def parse_key(key: str) -> StepKey | None:
 
 
 def without_execution(key: str) -> str:
-    """The key of a call or an undo as it is in every execution of its saga: ``order-7:3:undo``."""
+    """Remove the execution id from the key of a call or an undo, leaving for example ``order-7:3:undo``."""
     return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
 
 

@@ -8,7 +8,7 @@ from temporalio.exceptions import FailureError
 
 
 def recorded_answer(question: str, *, answer: bool) -> bool:
-    """The answer that the workflow gave when it first came here; a replay ignores ``answer``.
+    """Record ``answer`` in the workflow's history and return it; on replay, return the recorded answer instead.
 
     A patch's marker records True, and no marker means False. Each question can be asked once.
     """

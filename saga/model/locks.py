@@ -12,7 +12,7 @@ from countermand.saga.model.ids import StepKey
 from countermand.saga.model.types import Frozen, JsonObject
 
 MAX_LOCKS = 100
-"""Locks of one call."""
+"""The maximum number of locks for one call."""
 
 FIELD = re.compile(r"\{([^{}]*)\}")
 """An argument in a template."""
@@ -22,14 +22,17 @@ _MAX_LENGTH = 120
 FIND_ACTION = "countermand.find_action"
 
 ALREADY_DONE = "\n\nThis was already done by an earlier call, and was not repeated."
-"""What a model reads after the result."""
+"""The note that a model reads after a result that ``once_per`` has reused."""
 
 
 # The names of a call's locks, from its tool's templates: ``account:{source}``, ``sku:{items.sku}``.
 
 
 def lock_names(templates: Iterable[str], args: JsonObject) -> tuple[str, ...]:
-    """One name for each item of a list, and none for a missing or null argument. Stops beyond ``MAX_LOCKS``."""
+    """Fill lock templates from a call's arguments, and return the sorted names.
+
+    A list gives one name per item, a missing or null argument none. Each template stops at ``MAX_LOCKS + 1`` names.
+    """
     names: set[str] = set()
     for template in templates:
         parts = [
@@ -52,7 +55,7 @@ def _values(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
 
 
 def lock_text(value: str | float) -> str:
-    """A value in a name: 1, 1.0 and "1" are the same."""
+    """Format a value for a lock name, so that 1, 1.0 and "1" give the same text."""
     return str(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
@@ -74,7 +77,7 @@ class Wait(NamedTuple):
 
 
 def loses_deadlock(wait: Wait, waits: Iterable[Wait]) -> bool:
-    """Whether a wait is the newest of a cycle. Each waiter decides for itself, and exactly one of a cycle gives way."""
+    """Return True if ``wait`` is the newest wait in a deadlock cycle, and so is the one that must give up."""
     older = [other for other in waits if other < wait]
     reached = set(wait.waits_for)
     while further := {saga for other in older if other.saga_id in reached for saga in other.waits_for} - reached:
@@ -82,7 +85,7 @@ def loses_deadlock(wait: Wait, waits: Iterable[Wait]) -> bool:
     return wait.saga_id in reached
 
 
-# ``once_per``: a business action is a tool with the values of some arguments, and has its effect once.
+# ``once_per``: a business action is a tool plus the values of some of its arguments. It takes effect only once.
 
 
 class Action(Frozen):
@@ -100,7 +103,7 @@ class Action(Frozen):
 
 
 class Earlier(Frozen):
-    """What is known of an action. It never names the saga that did it, which may be another user's.
+    """The state of a ``once_per`` action. It omits the saga that performed it, which may be another user's.
 
     Attributes:
         name: The action's name, which is also that of its lock.

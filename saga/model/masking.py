@@ -108,7 +108,7 @@ def masked_refusal(text: str, environment: Mapping[str, str] = os.environ) -> st
 def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
     """Mask a value for a file that goes into a repository.
 
-    Besides what ``masked_refusal`` hides, this hides what only may be a secret, such as a token.
+    Masks what ``masked_refusal`` does, and also values that are only possibly secret, such as tokens and cookies.
     """
     match value:
         case dict():
@@ -130,7 +130,7 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
 
 @contextmanager
 def without_logs_of(package: str) -> Generator[None]:
-    """Drop what a library logs during our own call, where that would show a secret. Its other records are untouched."""
+    """Suppress a package's log records within this block, where they would show a secret. Other contexts still log."""
     # A logger's filter does not apply to its children.
     for name in [*logging.root.manager.loggerDict]:
         if name.partition(".")[0] == package:

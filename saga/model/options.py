@@ -68,7 +68,7 @@ class Guarantees:
     late_calls_within: timedelta | None = None
 
     def __post_init__(self) -> None:
-        """Reject a fence without a key."""
+        """Reject ``rejects_late_calls`` without ``idempotent``."""
         if self.rejects_late_calls and not self.idempotent:
             raise ToolDeclarationError("rejects_late_calls=True needs idempotent=True: a late call is known by its key")
 

@@ -42,7 +42,7 @@ class Pending(Frozen):
     poll_after: timedelta = Field(default=timedelta(seconds=1), gt=timedelta(), le=_LONGEST_WAIT)
 
     def of_step(self, tool: str, call: StepContext, now: datetime, earlier: PendingStep | None) -> PendingStep:
-        """What a step awaits after this answer to a call, to an undo, or to the check of an ``earlier`` wait."""
+        """Build the ``PendingStep`` for this answer, keeping ``earlier``'s deadline if key and reference match."""
         if earlier is not None and (earlier.key, earlier.reference) == (call.key, self.reference):
             return earlier.model_copy(update={"message": self.message, "url": self.url} if self.message else {})
         left = self.deadline if isinstance(self.deadline, timedelta) else self.deadline - now
@@ -67,7 +67,7 @@ class Failed(Frozen):
 
 
 class StillPending(ToolError):
-    """Carries a ``Pending`` from a tool's function to its activity, so that no code can take it for a result."""
+    """Raised to pass a tool's ``Pending`` to its activity, so that no code can mistake it for a result."""
 
     def __init__(self, pending: Pending) -> None:
         super().__init__(f"{pending.reference} is pending")
@@ -130,7 +130,7 @@ class Completion(Frozen):
         return (self.reason or "the provider reports that it failed") if self.status == "failed" else ""
 
     def signed_content(self) -> bytes:
-        """What the signature covers: everything."""
+        """Return the bytes to sign: the canonical JSON of all fields except the signature."""
         return canonical(self.model_dump(mode="json", exclude={"signature"}))
 
 

@@ -46,7 +46,7 @@ class Plan(Frozen):
     options: SagaOptions = SagaOptions()
 
     def irreversible_steps(self, tools: Mapping[str, AnyTool]) -> int:
-        """How many of its steps can't be undone. No other effect may follow the first of them."""
+        """Count the plan's steps whose tool is irreversible."""
         irreversible = {name for name, tool in tools.items() if tool.effect is Effect.IRREVERSIBLE}
         return sum(step.tool in irreversible for group in self.groups() for step in group)
 
@@ -80,7 +80,7 @@ def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObje
 
 
 def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Collection[str] = ()) -> None:
-    """Check arguments, except those that are filled later. Raises as ``filled_args``."""
+    """Raise ``InvalidArguments`` if arguments don't fit the tool. Errors in ``filled_later`` fields are ignored."""
     try:
         tool.args.model_validate(args)
     except ValidationError as error:

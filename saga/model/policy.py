@@ -24,7 +24,7 @@ ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irrever
 
 
 def in_major_units(amount: int, currency: str) -> str:
-    """An amount in minor units as people write it."""
+    """Format an amount given in minor units for display, such as ``1,234.50 EUR``."""
     digits = _DIGITS.get(currency, 2)
     whole, rest = divmod(abs(amount), 10**digits)
     fraction = f".{rest:0{digits}d}" if digits else ""
@@ -32,7 +32,7 @@ def in_major_units(amount: int, currency: str) -> str:
 
 
 def in_minor_units(amount: Decimal, currency: str) -> Decimal:
-    """An amount in major units as minor ones, with their fraction."""
+    """Convert an amount from major to minor units, without rounding."""
     return amount.scaleb(_DIGITS.get(currency, 2))
 
 

@@ -129,7 +129,7 @@ class Cause(Frozen):
         return names and f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
     def for_customer(self, saga_id: str) -> "Cause":
-        """The cause without the text of an exception; the saga's id is the reference by which an operator finds it."""
+        """Return the cause for a customer: a message that may quote an exception becomes a generic one."""
         plain = _PLAIN_CAUSES.get(self.kind)
         return self.model_copy(update={"message": f"{plain} (reference: {saga_id})"}) if plain else self
 
@@ -284,7 +284,7 @@ class LockWait(Frozen):
     same_user: bool
 
     def redacted(self) -> "LockWait":
-        """What the waiting user may see: no id of another user's or tenant's saga."""
+        """Return the wait as its user may see it, hiding the holder's id if that is another user's saga."""
         return self if self.same_user else self.model_copy(update={"holder": "another saga"})
 
     def __str__(self) -> str:
@@ -361,7 +361,7 @@ def was_revoked(report: SagaReport) -> bool:
 
 
 def can_go_forward(report: SagaReport) -> bool:
-    """Whether a saga has stopped after its pivot with all its calls known and in effect, so that its run may resume."""
+    """Return True if a saga's run can resume: it stopped after its pivot, with no call in doubt and no undo begun."""
     return (
         report.state is SagaState.NEEDS_ATTENTION
         and report.cause is not None

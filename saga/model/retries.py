@@ -9,12 +9,12 @@ CALL_TIMEOUT = timedelta(seconds=10)
 """The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
 
 UNDO_ATTEMPTS = 5
-"""The attempts at an undo that the saga's caller waits for: 7.5 seconds of pauses, in which a provider can restart."""
+"""The default undo attempts while the saga's caller waits. Their 7.5 seconds of pauses let a provider restart."""
 
 PROBE_ATTEMPTS = 3
 
 BUSY_ATTEMPTS = 6
-"""The attempts at a call whose provider answers that it is busy; if it does not say for how long, within 31 seconds."""
+"""The attempts at a call whose provider is busy. Their pauses total 31 seconds, unless the provider sets them."""
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)
 """A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""

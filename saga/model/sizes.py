@@ -57,7 +57,7 @@ def truncated(text: str, limit: int = TEXT_BYTES) -> str:
 
 
 def over_limit(what: str, size: int, limit: int, whose: str = "the tool's max_bytes") -> str | None:
-    """Why a tool's arguments or result can't be kept in history; None if they can."""
+    """Return an error message if ``size`` exceeds ``limit``, and otherwise None."""
     if size <= limit:
         return None
     return f"its {what} has {size:,} bytes as JSON, and may have {limit:,} ({whose})"

@@ -103,12 +103,12 @@ class Tool(Generic[ArgsT, ResultT]):
 
     @property
     def declaration(self) -> Self:
-        """Itself, so that it is accepted wherever a declared tool is."""
+        """The tool itself, so that a ``Tool`` satisfies the ``Declared`` protocol."""
         return self
 
     @property
     def repeatable(self) -> bool:
-        """Whether another attempt can't cause a second effect. A probe is not enough: the first may land after it."""
+        """Whether a retry is safe: the tool is idempotent or a read. A probe is not enough, as a call may land late."""
         return self.guarantees.idempotent or self.effect is Effect.READ
 
     def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
@@ -164,11 +164,11 @@ class Declared(Protocol[ArgsT, ResultT]):
         ...
 
 
-# What a rollback can promise about a tool's call that got no answer, and what would raise that.
+# What a rollback can guarantee for a call that got no answer, and how the tool could strengthen that guarantee.
 
 
 class Guarantee(Frozen):
-    """A tool's guarantee. ``to_raise`` is empty if it is the best for its kind of effect."""
+    """What a rollback guarantees for an unanswered call. ``to_raise`` says how to strengthen that, if possible."""
 
     level: Literal["read", "fenced", "checked", "manual"]
     meaning: str

@@ -154,7 +154,7 @@ def served_tools() -> Toolset:
 
 
 def why_not_served(tool: AnyTool) -> str | None:
-    """Why a workflow can't call a tool; None if it can. Activities go by name, so a namesake would run in its place."""
+    """Return why a workflow can't call a tool, or None. Unless dynamic, it must be the object the worker serves."""
     served = served_tools().get(tool.name)
     if served is tool or tool.dynamic:
         return None

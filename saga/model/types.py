@@ -24,7 +24,7 @@ JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
 
 
 def _as_text(text: str) -> str:
-    # Masking megabytes would stall a workflow. Blanks stand for the rest, so that the cut still names its size.
+    # Masking megabytes would stall a workflow. Spaces replace the tail, so that ``truncated`` still reports its size.
     head, rest = text[: 2 * TEXT_BYTES], text[2 * TEXT_BYTES :]
     return truncated(masked(head) + " " * len(rest.encode("utf-8", "surrogatepass")))
 
@@ -82,7 +82,7 @@ class Principal(Frozen):
 ANONYMOUS = Principal()
 
 OnBehalfOf = Annotated[Principal, Field(exclude_if=lambda principal: principal == ANONYMOUS)]
-"""A principal in what is stored for every step; the default takes no space."""
+"""A ``Principal`` field that is not serialised when anonymous, to save space in every stored step."""
 
 RecordedContext = tuple[tuple[str, str], ...]
 """The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
@@ -138,7 +138,7 @@ class StepContext(Frozen):
 
 
 class LeftOut(Frozen):
-    """The digests of a step's arguments and result, where these are too large to be passed on and stay in history."""
+    """The digests that replace a step's arguments and result when these are too large to pass on from its history."""
 
     args: str
     result: str | None

@@ -20,7 +20,7 @@ EXACT_VALUE = "$python"
 """The field of an untyped result that keeps the Python types which its JSON loses. Models don't read it."""
 
 UNRECORDED: JsonObject = {EXACT_VALUE: None}
-"""Stands for the result of a call that has returned, if no payload can carry that result."""
+"""A placeholder for the result of a call that returned, if that result can't be stored in a payload."""
 
 _ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
 _CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -45,7 +45,7 @@ _MAX_FIELDS = 8
 
 
 def dump_args(args: BaseModel) -> JsonObject:
-    """Arguments as JSON. An omitted field does not become null, which many providers read as "clear it"."""
+    """Dump arguments to JSON, without unset fields that are None: many providers read null as "clear this field"."""
     complete = args.model_dump(mode="json", by_alias=False, round_trip=True)
     _drop_omitted(complete, args.model_dump(mode="json", by_alias=False, round_trip=True, exclude_unset=True))
     return complete
@@ -58,7 +58,7 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
 
 
 def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
-    """Read what an earlier release may have stored. Raises ``ValueError`` if a value would be lost or changed."""
+    """Load a value that an earlier release may have stored. Raises ``ValueError`` if data would be lost or changed."""
     loaded = load(model, stored)
     # Only a round trip leaves out the computed fields, whose values may depend on the time.
     shown, given = (loaded.model_dump(mode="json", by_alias=False, round_trip=exact) for exact in (False, True))
@@ -68,7 +68,7 @@ def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
 
 
 def difference(stored: JsonValue, read: JsonValue, path: str = "", *, values: bool) -> str:
-    """The first stored field that was not read, or with ``values``, read as something else; empty if there is none."""
+    """Describe the first stored field that ``read`` lacks or, with ``values``, has changed; empty if there is none."""
     compare = partial(difference, values=values)
     match stored, read:
         case dict(), dict():
@@ -90,7 +90,7 @@ def _changed(path: str) -> str:
 
 
 def check_result(result: BaseModel, stored: JsonObject) -> None:
-    """Raise ``ValueError`` if an undo would get other values than its call returned, such as another amount."""
+    """Raise ``ValueError`` if a result changes when loaded from ``stored``, so that its undo would get other values."""
     model = type(result)
     loaded = load(model, stored)
     lossy = any(field.exclude for field in model.model_fields.values())
@@ -143,7 +143,7 @@ def canonical(value: JsonValue) -> bytes:
 
 
 def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of JSON
-    """The same as ``rfc8785``, which takes 1 s for 3 MB in a workflow, whose tasks fail after 2 s."""
+    """Serialise as ``rfc8785`` does, but faster: it takes 1 s for 3 MB, and a workflow task fails after 2 s."""
     match value:
         case str():
             return encode_basestring(value)

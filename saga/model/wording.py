@@ -8,7 +8,7 @@ from pydantic import ValidationError
 MAX_CHARACTERS = 300
 
 NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
-"""What a model reads about a call that failed without a refusal: it could repeat an exception's text to its user."""
+"""What a model reads about a failure that is not a refusal, instead of an exception's text, which it might repeat."""
 
 _MORE = re.compile(
     r"\(?(?:for further information visit|background on this error at:?)?\s*\bhttps?://\S+", re.IGNORECASE

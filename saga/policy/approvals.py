@@ -33,7 +33,7 @@ QUERY_TIMEOUT = timedelta(seconds=5)
 _ALWAYS_ASKED = 20
 
 _HAS_ASKED = "countermand.has_asked"
-"""The memo by which a saga with approvals is found among thousands that wait for their providers."""
+"""The memo key that marks a saga which has asked for an approval, so that listing need not query every saga."""
 
 _NO_ANSWER = {
     RPCStatusCode.NOT_FOUND,
@@ -63,7 +63,7 @@ class ApprovalDecision(Frozen):
     signature: Signature = ""
 
     def signed_content(self, *, granted: bool) -> bytes:
-        """What the signature covers: everything, and the answer."""
+        """Return the bytes to sign: all other fields, and whether the request is granted."""
         return canonical({**self.model_dump(exclude={"signature"}), "granted": granted})
 
 

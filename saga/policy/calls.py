@@ -76,7 +76,7 @@ class Consent:
 
     @classmethod
     def waiver(cls, reason: str | None) -> Self | None:
-        """The answer of code that waives an approval; None without a reason."""
+        """Return a consent that waives an approval; None without a reason."""
         return cls("waived", by="waiver", reason=reason) if reason else None
 
 
@@ -123,7 +123,7 @@ def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool =
 
 
 def stored_arguments(args: BaseModel) -> JsonObject:
-    """Valid arguments as JSON, from which call, probe and undo get exactly these values. Raises ``PolicyRefused``."""
+    """Convert arguments to JSON, and check that they load back unchanged. Raises ``PolicyRefused``."""
     model = type(args)
     try:
         stored = dump_args(args)
@@ -152,7 +152,7 @@ class UncheckedArgs(RootModel[JsonObject]):
 
 
 def simulated_result(result: type[BaseModel], step_no: int) -> JsonValue:
-    """A result with the fields of a tool's model. Its texts name the planned step that would return them."""
+    """Make up a result that fits a tool's result model. Each of its strings is ``planned-<step_no>``."""
     schema: JsonObject = result.model_json_schema()
     return _simulate(schema, f"planned-{step_no}", schema.get("$defs", {}))
 

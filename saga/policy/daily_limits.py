@@ -1,4 +1,4 @@
-"""A tenant's day: one workflow holds a reservation for every purchase of all sagas, and counts what model calls use."""
+"""Daily limits: one workflow per tenant and day holds the reservations of all purchases, and counts model usage."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -27,7 +27,7 @@ from countermand.saga.policy.calls import Call
 from countermand.saga.policy.limits import Spending, purchase_of
 
 GRACE_PERIOD = timedelta(days=2)
-"""How long after its end a day still accepts reservations, of late approvals, and releases."""
+"""How long after its end a day still accepts releases, and the reservations of calls that were approved late."""
 
 KEPT_BY_KEY = 2_000
 """How many reservations a day carries into its next run, in one payload. Older ones are summed, and stay counted."""
@@ -66,7 +66,7 @@ class ModelUse(Frozen):
 
 
 class LimitsInput(Frozen):
-    """The tenant's day, and what is counted so far.
+    """The input of ``LimitsWorkflow``: the tenant, the day, and what is counted so far.
 
     Attributes:
         summed: How many purchases are no longer kept by their keys.
@@ -81,7 +81,7 @@ class LimitsInput(Frozen):
     summed_amounts: dict[str, int] = Field(default={}, exclude_if=not_)
 
     def carrying(self, reserved: Iterable[ReservationResult], used: Used) -> Self:
-        """The input of the day's next run."""
+        """Return the input for continue-as-new. Reservations beyond the newest ``KEPT_BY_KEY`` are kept as totals."""
         known = [entry for entry in reserved if entry.place is not ReservationState.FULL]
         prices = [entry.price for entry in known[:-KEPT_BY_KEY] if entry.price]
         amounts = Counter(self.summed_amounts)
@@ -93,7 +93,7 @@ class LimitsInput(Frozen):
 
 @workflow.defn(name="LimitsWorkflow")
 class LimitsWorkflow:
-    """One tenant's day. Handles reservations and releases one at a time, in order of arrival."""
+    """Keeps one tenant's limits for one day. Handles reservations and releases in order of arrival."""
 
     @workflow.init
     def __init__(self, start: LimitsInput) -> None:
@@ -178,7 +178,7 @@ class LimitsWorkflow:
 
 
 async def reserve(client: Client, start: LimitsInput, wanted: Reservation, *, task_queue: str) -> ReservationResult:
-    """Reserve in a tenant's day. Repeating a key returns its first result."""
+    """Reserve a purchase against a tenant's daily limit. Repeating a key returns its first result."""
     handle = await _signal(client, start, "countermand.reserve", wanted, task_queue=task_queue)
     # A query sees every signal sent before it.
     result = await handle.query(LimitsWorkflow.reserved, wanted.key)
@@ -201,7 +201,7 @@ async def release(client: Client, start: LimitsInput, key: str, *, task_queue: s
 
 
 async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *, task_queue: str) -> Used:
-    """Count a model call in a tenant's day, and return what all have used."""
+    """Add a model call to a tenant's daily usage, and return the day's total."""
     handle = await _signal(client, start, "countermand.count_model_use", call, task_queue=task_queue)
     return await handle.query(LimitsWorkflow.model_use)
 
@@ -297,7 +297,7 @@ class Reservations:
         self._covered: dict[Step, list[Step]] = {}
 
     def reservation_for(self, call: Call) -> Step | None:
-        """The step that has to succeed before a call may run; registers one if no earlier one covers the call."""
+        """Return the reservation step that covers a call, registering one if needed; None if no daily limit applies."""
         if call.price is None or not self._limit.is_set:
             return None
         args = ReserveLimit(day=workflow.now().date(), price=call.price, limit=self._limit).model_dump(mode="json")

@@ -85,7 +85,7 @@ class Guard:
         return self.seen.merged(SessionState(spent=tuple(self.spending.expenses())))
 
     def for_dry_run(self) -> Self:
-        """A guard of the same saga that accepts simulated results. This one does not learn what that one reads."""
+        """Return a copy of the guard that accepts simulated results. What the copy reads stays out of this one."""
         guard = copy(self)
         guard.simulated = [*(self.simulated or ())]
         return guard
@@ -97,7 +97,7 @@ class Guard:
             raise SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
 
     async def prepare(self, tool: AnyTool | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
-        """Check what does not depend on parallel calls, and get the price. Raises ``PolicyRefused``."""
+        """Check a call's tool, arguments and ownership, and get its price if needed. Raises ``PolicyRefused``."""
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
             allowed = self._allowed_tool(tool, caller)
@@ -111,7 +111,7 @@ class Guard:
             return call if call.repeated else await self._priced(call)
 
     def judge(self, call: Call) -> str | None:
-        """The rule by which a prepared call needs an approval now, if any. Raises ``PolicyRefused``."""
+        """Return the rule by which a prepared call needs an approval, if any. Raises ``PolicyRefused``."""
         if call.repeated:
             return None
         with self.recording_refusal(call.tool, call.args, call.caller):
@@ -180,7 +180,7 @@ class Guard:
     async def call(
         self, admit: Callable[[], Awaitable[Admitted]], withdrawn: Callable[[], bool] = lambda: False
     ) -> BaseModel:
-        """Admit and run one of the calls that may arrive at any time, in the order of arrival. Raises as ``run``."""
+        """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``."""
         own, admitted = OpenCall(earlier=[*self._open]), None
         for other in self._open:
             other.later.append(own)
@@ -203,7 +203,7 @@ class Guard:
                 admitted.refuse("not run, because its caller stopped waiting")
 
     async def run(self, admitted: Admitted, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
-        """Clear a step and make its call.
+        """Wait for a step's approval, daily limit and predecessors, then make its call and return the result.
 
         Raises:
             ToolRefused: It had no effect.
@@ -252,7 +252,7 @@ class Guard:
         )
 
     def remember_message(self, text: str, *, with_files: bool = False) -> None:
-        """Note what the user wrote. A file, such as an invoice, is often a third party's text."""
+        """Record the user's message as trusted text. Attached files taint the session: third parties may write them."""
         said = (said_by_user(text),) if self.follows_values else ()
         self.seen = self.seen.merged(SessionState(tainted=with_files, passages=said))
 
@@ -332,7 +332,7 @@ class Guard:
         return approval_rule(call.tool, self.policy, call.price, tainted=tainted)
 
     async def _with_action(self, call: Call) -> Call:
-        """Find out early whether a call is a repeat, which needs no approval or budget. Its step checks that again."""
+        """Look up a call's ``once_per`` action early, since a repeat needs no approval or budget. Its step rechecks."""
         if not call.tool.once_per or self.simulated is not None:
             return call
         try:
@@ -421,12 +421,15 @@ class OpenCall:
     deferred: bool = False
 
     async def others_succeed(self) -> bool:
-        """Wait for the overlapping calls; whether all of them were done."""
+        """Wait for the overlapping calls, and return whether all of them succeeded or were queued."""
         await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
         return all(call.step and (call.step.queued or call.step.outcome is Outcome.DONE) for call in self._awaited())
 
     def _awaited(self) -> list["OpenCall"]:
-        """All but those that wait for this one: later irreversible calls, and from the first that these pay for."""
+        """Return the overlapping calls to wait for, leaving out those that wait for this one.
+
+        These are later irreversible calls, and all calls from the first one that an irreversible call pays for.
+        """
         pivots = {call: call.step.tool.name for call in (self, *self.later) if call.step and call.step.irreversible}
         independent = takewhile(lambda call: not call.step or call.step.tool.paid_by not in pivots.values(), self.later)
         return [call for call in (*self.earlier, *(c for c in independent if c not in pivots)) if not call.deferred]

@@ -27,7 +27,7 @@ class Expense(Money):
 
 
 def purchase_of(tool: AnyTool, args: JsonObject) -> str:
-    """What a call buys; empty if its tool does not declare that."""
+    """Return the value of the argument that identifies a call's purchase; empty if the tool declares none."""
     return "" if tool.purchase is None else str(args.get(tool.purchase, ""))
 
 
@@ -45,7 +45,7 @@ def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
 
 
 class Carried(Frozen):
-    """What a run did before it was stopped past its pivot. It counts against the limits of the saga of its rest."""
+    """The calls and expenses of a saga that stopped after its pivot. They count in the saga that finishes its run."""
 
     tools: tuple[str, ...] = ()
     spent: tuple[Expense, ...] = ()
@@ -68,7 +68,7 @@ class Spending:
         self._expenses[step] = _expense(call, call.price, step.call.step_key) if call.price else None
 
     def steps(self, tool: str, agent: str | None = None) -> list[Step]:
-        """The steps with a tool that count; those of all callers, or of one agent."""
+        """Return a tool's steps that count against limits: those of all callers, or of one agent."""
         of_tool = [step for step in self._expenses if step.tool.name == tool and _counts(step)]
         return [step for step in of_tool if agent in {None, step.call.agent}]
 
@@ -148,7 +148,7 @@ def _total(expenses: list[Expense]) -> tuple[int, int]:
 
 
 def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str | None = None) -> None:
-    """Check a commit, or an irreversible call: that needs the tools that its group lists before it.
+    """Check ``all_or_none`` before a commit or an irreversible call. Such a call needs its group's earlier tools.
 
     Raises:
         PolicyRefused: A group of ``all_or_none`` is begun, and lacks a call.
@@ -163,9 +163,9 @@ def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str
 
 
 def irreversible_steps_if_whole(policy: Policy, steps: Sequence[Step]) -> int | None:
-    """How many irreversible steps must be done for a stopped turn to commit; None unless its task is known to be whole.
+    """Return how many irreversible steps a stopped turn needs to commit; None unless its task is known to be complete.
 
-    It is if its newest effect ends a group of ``all_or_none``, and each group has been ended as often as it was begun.
+    Complete means: the last effect is irreversible and ends an ``all_or_none`` group, and no group is half done.
     """
     effects = [step for step in steps if step.may_be_in_effect]
     names = [step.tool.name for step in effects]
@@ -198,7 +198,7 @@ class SessionState(Frozen):
     budget_extensions: int = Field(default=0, exclude_if=lambda extensions: not extensions)
 
     def merged(self, later: "SessionState") -> "SessionState":
-        """Everything that either state has, once."""
+        """Return the union of two states, with the more recent budget usage."""
         furthest = max(self, later, key=lambda state: (state.budget_extensions, state.budget_used.tokens))
         # Not by sets: the result of a workflow must not depend on hashes.
         return SessionState(
@@ -211,7 +211,7 @@ class SessionState(Frozen):
         )
 
     def untrusted_values(self, tool: AnyTool, args: JsonObject) -> tuple[str, ...]:
-        """Where those of a call's sensitive values come from that a third party may have chosen."""
+        """Describe the origin of each of a call's sensitive values that a third party may have chosen."""
         return untrusted_values(tool, args, self.passages) if self.tainted else ()
 
     def taints(self, tool: AnyTool, args: JsonObject, policy: Policy) -> bool:

@@ -25,7 +25,7 @@ MAX_ID = 100
 _ATTEMPTS = 3
 
 MAX_KEPT = 20_000
-"""Characters that a session keeps of the user's text, and as many of trusted and of untrusted results."""
+"""How many characters a session keeps of each: the user's text, trusted results, and untrusted results."""
 
 _USER = "the user"
 _MAX_SHOWN, _MAX_DOUBTS = 200, 10
@@ -53,7 +53,7 @@ def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
 
 
 def id_fields(tool: AnyTool, args: JsonValue) -> Iterator[tuple[str, str, str]]:
-    """Each id in a call's arguments: its field, its kind and itself."""
+    """Yield ``(field, kind, id)`` for each id in a call's arguments."""
     return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids))
 
 
@@ -72,13 +72,13 @@ def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
 
 
 def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
-    """The arguments that are named like ids, but in which any id passes."""
+    """Return the arguments that are named like ids, but are not checked for ownership."""
     named = kinds_in(tool.args, tool.trust.argument_ids)
     return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
 def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
-    """A declared id always is. Of the others, a kind that none of the ``tools`` returns can only come from the user."""
+    """Whether ids of a kind must be owned: the tool declares that kind, or one of ``tools`` returns it."""
     returned = (kinds_in(other.result, other.trust.result_ids).values() for other in tools)
     return kind in tool.trust.argument_ids.values() or any(kind in kinds for kinds in returned)
 
@@ -86,9 +86,9 @@ def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
 def _ids_in(
     value: JsonValue, declared: Mapping[str, str | None], *, returned: bool = False
 ) -> Iterator[tuple[str, str, str]]:
-    """Every id in a JSON value at any depth: its field, its kind and itself.
+    """Yield ``(field, kind, id)`` for every id in a JSON value, at any depth.
 
-    An id's field can hold objects. Of one that was ``returned``, only its ``id`` is an id, if it has one. In
+    An id field can hold objects. In a result (``returned``), only an object's ``id`` counts, if it has one. In
     arguments, a mapping's keys are ids too, as in ``{old_id: new_id}``: unlike names of fields, the caller chose them.
     """
     if isinstance(value, list):
@@ -118,7 +118,7 @@ def _id_values(value: JsonValue, fields: Collection[str], *, returned: bool) -> 
 
 
 def kinds_in(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[str, str | None]:
-    """What each field names, by its declaration, its name or its alias."""
+    """Map each field of a model to the kind of id that it holds, going by its declaration, name or alias."""
     kinds = dict(declared)
     for name, alias in fields_of(model):
         kinds[name] = kinds.get(name) or declared.get(name, declared.get(alias, kind_of(name) or kind_of(alias)))
@@ -199,7 +199,7 @@ def said_by_user(text: str) -> Passage:
 def passages_of(
     tool: AnyTool, args: JsonValue, result: JsonValue, known: Sequence[Passage], *, tainted: bool
 ) -> list[Passage]:
-    """The trusted and the untrusted part of a call's result."""
+    """Split a call's result into a trusted and an untrusted passage."""
     # A tool may echo or transform its arguments, so its result is no more reliable than they are.
     trusted = tool.trust.trusted_fields is None and not tool.trust.untrusted_output
     trusted = trusted and not (tainted and any(not _is_trusted(value, known) for value in _chosen(tool, args)))
@@ -211,7 +211,7 @@ def passages_of(
 
 
 def newest(passages: Iterable[Passage]) -> tuple[Passage, ...]:
-    """The passages that a session keeps. A value whose source it has forgotten needs an approval."""
+    """Keep the newest passages that fit ``MAX_KEPT``. A value whose source was dropped needs an approval."""
     used, kept = Counter[tuple[bool, bool]](), list[Passage]()
     for passage in dict.fromkeys(reversed([*passages])):
         kind = passage.source == _USER, passage.trusted
@@ -229,7 +229,7 @@ def sources_of(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) -> lis
 
 
 def untrusted_values(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) -> tuple[str, ...]:
-    """Where each sensitive value without a trusted source comes from, for the person who is asked."""
+    """Describe, for the approver, the origin of each sensitive value that has no trusted source."""
     origins: dict[str, None] = {}
     for field, value in _sensitive_values(tool, args):
         source = _source_of(value, known)
@@ -259,7 +259,7 @@ def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[tuple[str, st
 
 
 def _chosen(tool: AnyTool, args: JsonValue) -> list[str]:
-    """All that the caller has written in the arguments."""
+    """Return all text that the caller chose in the arguments: values, and the keys of mappings."""
     return [text for _, text in (*_leaves(args), *_chosen_keys(tool, args))]
 
 
@@ -285,7 +285,7 @@ def _keys(value: JsonValue, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[
 
 
 def _source_of(value: str, known: Sequence[Passage]) -> Passage | None:
-    """The first passage with a value; a trusted one, if there is any."""
+    """Return the first passage that contains a value, preferring trusted ones."""
     words = _words(value)
     sources = [passage for passage in known if words and f" {words} " in f" {passage.words} "]
     return min(sources, key=lambda passage: not passage.trusted, default=None)

@@ -44,7 +44,7 @@ class DryRun:
 
     @staticmethod
     def skips(call: Call, asks: str | None) -> bool:
-        """Whether a call is simulated. Only a read that needs no approval and has true arguments is made."""
+        """Whether a dry run simulates a call. It makes only reads that need no approval and use no simulated value."""
         return bool(asks) or call.tool.effect is not Effect.READ or is_simulated(call.args)
 
     async def simulate(self, guard: Guard, call: Call, asks: str | None) -> JsonValue:
@@ -86,7 +86,7 @@ class ScriptResult(Frozen):
 
 @dataclass
 class ScriptPlan:
-    """The calls of a script's dry run, with the lines of those that have an effect, and its result."""
+    """The outcome of a script's dry run: its result, its calls, and a plan line for each simulated effect."""
 
     script: str
     result: ScriptResult = field(default_factory=lambda: ScriptResult(output=None, printed=""))
@@ -105,13 +105,13 @@ class ScriptPlan:
         return replace(call, args=args.model_dump(mode="json"))
 
     def result_of_read(self, number: int, call: HostCall) -> AnsweredCall | None:
-        """What the dry run read with the same call: the run uses it again, so that it does what was approved."""
+        """Return the dry run's result of the same read, if any. The real run reuses it, to do what was approved."""
         if number >= len(self.calls) or number in self.lines or self.calls[number].refusal:
             return None
         return self.calls[number] if self.calls[number].call == call else None
 
     def consent_to(self, number: int, call: Call) -> Consent | None:
-        """The approval of the plan, if it has one and contains this call at this price."""
+        """Return the plan's approval if it covers this call, with these arguments and this price; otherwise None."""
         line = self.lines.get(number)
         if line is None or (line.tool, line.price) != (call.tool.name, call.price):
             return None
@@ -160,7 +160,7 @@ class ScriptRunner:
         return ScriptResult(output=progress.output, printed=progress.printed)
 
     async def plan(self, call: Call) -> ScriptPlan:
-        """Run a script without effects. What it reads is really read, so that prices are true."""
+        """Run a script without effects, and return its plan. Reads are really made, so that prices are accurate."""
         script, caller = str(call.args["script"]), call.caller
         planner, outline, plan = self.guard.for_dry_run(), self.dry_run or DryRun(), ScriptPlan(script)
         progress = await self._continue(script, [])
@@ -247,7 +247,7 @@ _TOO_MANY = f"it makes more than {MAX_CALLS} calls"
 
 
 def checking_ids(tool: AnyTool, args: JsonObject, returned: Iterable[str]) -> AnyTool:
-    """A described tool whose call must own its ids of the kinds that were ``returned``; it has no result model."""
+    """Return the tool, set to check ownership of its ids of the kinds in ``returned``. For described tools."""
     kinds = {id_.partition("/")[0] for id_ in returned}
     ids = {name: kind for name, kind, _ in id_fields(tool, args) if kind in kinds} if kinds else {}
     return tool.with_argument_ids(ids) if ids else tool
@@ -262,7 +262,7 @@ async def _answered(call: HostCall, result: Awaitable[JsonValue]) -> AnsweredCal
 
 
 def _as_planned(planned: JsonValue, actual: JsonValue) -> bool:
-    """Whether arguments are as planned, where the plan has a true value and not a simulated one."""
+    """Whether the actual arguments equal the planned ones. A simulated value in the plan matches anything."""
     match planned, actual:
         case dict(), dict():
             return planned.keys() == actual.keys() and all(_as_planned(planned[name], actual[name]) for name in planned)

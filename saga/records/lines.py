@@ -1,4 +1,4 @@
-"""A saga as a line of a list: who, what, how much and why; and how lines are searched."""
+"""The summary line of a saga in a list (user, description, money, cause), and the filters for searching lines."""
 
 import hashlib
 import re
@@ -22,7 +22,7 @@ _LONGEST_SUMMARY, _LONGEST_VALUE, _MAX_TERMS = 200, 60, 1_000
 
 
 class Contents(Frozen):
-    """What a saga is about: in words, the money that it moved or held, and the ``term`` of each tool and id."""
+    """A saga's summary text, the money that it moved or held, and the search terms of its tools and ids."""
 
     summary: str
     money: tuple[str, ...]
@@ -54,7 +54,7 @@ class Search(Frozen):
 
     @property
     def terms(self) -> list[str]:
-        """What a saga must have, the rarest first."""
+        """The search terms that a saga must have, the most selective first."""
         return [term(kind, value) for kind, value in (("id", self.id), ("tool", self.tool)) if value]
 
     def covers(self, started: datetime, saga_id: str) -> bool:
@@ -67,12 +67,12 @@ class Search(Frozen):
 
 
 def term(kind: str, value: str) -> str:
-    """A digest by which sagas are found, so that the index does not list the providers' ids."""
+    """Hash a tool name or an id into a search term, so that the index does not show the providers' ids."""
     return hashlib.sha256(f"{kind} {value}".encode(errors="backslashreplace")).hexdigest()[:32]
 
 
 def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], tools: Toolset) -> Contents:
-    """What the steps with effects say about their saga."""
+    """Build a saga's summary, amounts and search terms from its steps with effects."""
     named = [("id", saga_id), *(("tool", step.tool) for step in steps)]
     for step in steps:
         tool = tools.find(step.tool)
@@ -80,7 +80,7 @@ def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], t
         named += [("id", id_) for id_ in _ids([step.args, step.result], {name for name in declared if declared[name]})]
     terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
     if state in {SagaState.OPEN, SagaState.COMMITTED}:
-        # Not what an agent tried and undid on the way.
+        # Leave out the calls that were refused or undone.
         steps = [
             step for step in steps if step.outcome is not Outcome.REFUSED and step.compensation is Compensation.NONE
         ]
@@ -96,7 +96,7 @@ def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
 
 
 def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
-    """What was captured, or else held, less what was refunded; whether it was undone is in the saga's state."""
+    """Return the net amount per currency: captures (or else holds) minus refunds. Undos are not subtracted."""
     moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
     for step in steps:
         if (amount := amount_of(step, tools)) and (move := tools.named(step.tool).monitoring.money):

@@ -1,4 +1,4 @@
-"""Lists and counts sagas with effects. Temporal is the truth for those under way, and the record for all others."""
+"""Lists and counts sagas with effects: unfinished ones from Temporal, and all others from their records."""
 
 from collections import Counter
 from datetime import UTC, datetime, timedelta
@@ -67,7 +67,7 @@ async def read_overview(client: Client, scope: Principal) -> Overview:
 
 
 async def _under_way(client: Client, scope: Principal) -> tuple[dict[str, WorkflowExecution], dict[str, SagaLine]]:
-    """The newest running workflow of each saga that has not ended, and the records of those that closed before."""
+    """Return two mappings by saga id: each unfinished saga's newest running workflow, and its recorded line, if any."""
     query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"
     listed = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_UNDER_WAY)]
     runs = {saga_id_of(run.id): run for run in sorted(listed, key=lambda run: run.start_time)}

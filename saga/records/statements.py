@@ -49,7 +49,10 @@ def microseconds(time: datetime) -> int:
 
 
 def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
-    """A ``RecordWriter``. Closings may arrive in any order: an append can be retried for hours."""
+    """Write a closing to its saga's record, and return the seal for the receipt to sign.
+
+    Retried closings may arrive out of order, so the one that was decided last sets the record's state.
+    """
     saga, owner = closing.saga, closing.saga.principal
     key = {"saga": saga.id, "execution": saga.steps[0].call.execution}
     failed_tool = saga.failed_tool or ""
@@ -98,7 +101,7 @@ def claimant(action: str) -> Select[str, str, int]:
 
 
 def claim(action: str, key: StepKey, replacing: StepKey | None, connection: Connection) -> bool:
-    """Give an action to a step, unless another one than ``replacing`` has it by now; returns whether it did."""
+    """Claim an action for the step ``key``. Returns False if its current claimant is not ``replacing``."""
     if connection.execute(claimant(action)).first() != replacing:
         return False
     connection.execute(delete(ClaimRow).filter_by(action=action))
@@ -118,12 +121,12 @@ def _count(connection: Connection, counted: tuple[str, int, str, str], change: i
 
 
 def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
-    """The records of a user; without one, of the tenant."""
+    """Build the SQL conditions that select a user's records, or the whole tenant's if ``scope`` has no user."""
     return [RecordRow.tenant == scope.tenant, *([RecordRow.account == scope.user] if scope.user else [])]
 
 
 def matching(scope: Principal, search: Search, without: Collection[str]) -> Select[int]:
-    """The records of one page. The rarest condition chooses the index, which is already in the page's order."""
+    """Build the query for one page of record ids, using the index of the most selective condition."""
     query = select(RecordRow.id).where(*owned_by(scope), RecordRow.saga.not_in(without))
     terms, started = search.terms, RecordRow.started
     if search.id or (terms and not (scope.user or search.user) and search.state in {None, SagaState.COMMITTED}):

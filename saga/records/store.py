@@ -38,11 +38,11 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 ColumnsT = TypeVarTuple("ColumnsT")
 
 _DELETED_AT_ONCE = 200
-"""Appends wait for a deletion, and sagas wait for appends."""
+"""Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
 
 
 class Count(NamedTuple):
-    """How many sagas that started in one hour are in a state because of a tool."""
+    """The number of sagas with the same start hour, state and failed tool."""
 
     hour: datetime
     state: SagaState
@@ -51,7 +51,7 @@ class Count(NamedTuple):
 
 
 class Records(ClosedSagas):
-    """The record in an audit log's database. Its methods raise ``AuditError`` if that is unavailable.
+    """The store of closed sagas, in the audit log's database. Methods raise ``AuditError`` if that is unavailable.
 
     Args:
         database: Returns the database, or None while there is none; called in a thread.
@@ -100,7 +100,7 @@ class Records(ClosedSagas):
         return next(map(StepKey._make, await self._rows(statements.claimant(action))), None)
 
     async def claim(self, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
-        """Give an action to a step; False if its claimant is no longer ``replacing``."""
+        """Claim an action for the step ``key``. Returns False if its current claimant is not ``replacing``."""
 
         def write() -> bool:
             if (engine := self._database()) is None:
@@ -118,14 +118,14 @@ class Records(ClosedSagas):
 
     async def lines_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaLine]:
         """The sagas of these ids, the newest first."""
-        # Not in the query, where the owner's index would be chosen instead of the ids'.
+        # Filter by owner in Python: in SQL, the database would use the owner index instead of the id index.
         named = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
         rows = await self._rows(named) if saga_ids else ()
         owned = [id_ for id_, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
         return await self._lines(client, owned) if owned else []
 
     async def counts(self, scope: Principal) -> list[Count]:
-        """How a user's or a tenant's sagas have ended."""
+        """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
         rows = await self._rows(statements.counted(scope))
         return [
             Count(EPOCH + timedelta(hours=hour), SagaState(state), tool, sagas) for hour, state, tool, sagas in rows
@@ -142,7 +142,7 @@ class Records(ClosedSagas):
             await asyncio.to_thread(truncate_journal, engine)
 
     def _verified(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
-        """The closings of one execution, or of the newest. All are checked: an edit could hide the newest."""
+        """Verify all of a saga's records, and return the closings of ``execution``, or of the newest unexpired one."""
         if (engine := self._database()) is None:
             return []
         newest: list[StoredClosing] = []
@@ -194,13 +194,13 @@ class Records(ClosedSagas):
 
 
 def records_of(client: Client) -> Records:
-    """The record that a client was connected with; an empty one without an audit log."""
+    """Return a client's store of closed sagas, or an empty store if it has no audit log."""
     records = closed_sagas_of(client)
     return records if isinstance(records, Records) else Records(lambda: None, Keyring, timedelta())
 
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
-    """Describe a closed saga by the client's tools, and encrypt it with the client's payload codec."""
+    """Build a closed saga's ``Closing``: its search terms, and its line and body encoded by the client's codec."""
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client))
     line = SagaLine(
         **contents.model_dump(),
@@ -214,7 +214,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> Closing:
 
 
 async def _sealed(client: Client, value: BaseModel) -> bytes:
-    # Not by the whole converter, which would move a large record to a folder that is cleaned up with the histories.
+    # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
     converter = client.data_converter
     payloads = converter.payload_converter.to_payloads([value])
     encoded = await converter.payload_codec.encode(payloads) if converter.payload_codec else payloads
@@ -229,7 +229,7 @@ async def _unsealed(client: Client, sealed: bytes, model: type[ModelT]) -> Model
 
 
 class AuditWriter(Interceptor):
-    """Holds the log that the activity ``append`` writes to, and has every saga of its worker audited."""
+    """Provides the activity that appends to the audit log, and turns on auditing for the worker's sagas."""
 
     def __init__(self, log: AuditLog) -> None:
         self._log = log
@@ -242,7 +242,7 @@ class AuditWriter(Interceptor):
     async def append(self, entries: SagaEntries, closed: ClosedSaga | None) -> Receipt:
         """Append the entries. Repeating the call returns the receipt of the first."""
         if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
-            # Whoever can write to Temporal could have a truncated log excused, without the key.
+            # Otherwise anyone who can write to Temporal could pass off a truncated log as a restore, without the key.
             raise ApplicationError("only 'countermand admin restore' declares a restore", non_retryable=True)
         record = None
         if closed is not None:
@@ -253,7 +253,7 @@ class AuditWriter(Interceptor):
 
 
 async def _in_full(step: RecordedStep) -> RecordedStep:
-    """A step with the values that were too large to carry: the record outlives the history that has them."""
+    """Fill in a step's ``left_out`` arguments and result from its history, which the record will outlive."""
     if step.left_out is not None:
         # If they are lost, the log still gets its entries, and an undo of this step reports the loss.
         with suppress(ApplicationError):

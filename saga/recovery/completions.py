@@ -90,11 +90,11 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
 
 @workflow.defn(name="CompletionDelivery")
 class CompletionDelivery:
-    """Answers within a moment, since the provider may hold back its answer to the call until then."""
+    """Delivers a completion. It returns quickly, since the provider may not answer the pending call until it does."""
 
     @workflow.run
     async def run(self, completion: Completion) -> Receipt:
-        """Deliver it now, or leave it to a child that tries until its step is ready."""
+        """Deliver the completion now, or start a child workflow that retries until the step is ready."""
         info = workflow.info()
         try:
             return await workflow.execute_activity(
@@ -173,7 +173,7 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
 
 
 async def _offer(client: Client, delivery: Delivery) -> bool:
-    """Whether one of the saga's workflows waited for it. Each starts the next before it ends, so none is missed."""
+    """Send a completion to each of the saga's workflows in start order; return True once one accepts it."""
     for workflow_id in workflow_ids_of(step_of(delivery.completion).saga_id):
         try:
             if await if_found(client.get_workflow_handle(workflow_id).execute_update(COMPLETE, delivery)):
@@ -192,7 +192,7 @@ def _not_yet() -> ApplicationError:
 
 
 def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | None:
-    """A failure overrules a success, in whichever order they arrive: a refund can fail after it has succeeded."""
+    """Return the step with its undo marked failed, if a done undo (a refund, say) is reported failed; else None."""
     if not completion.failure or step.compensation is not Compensation.DONE:
         return None
     failed = {"compensation": Compensation.FAILED, "failed_undo": step.undo_ended, "message": completion.failure}
@@ -200,7 +200,7 @@ def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | No
 
 
 def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery: Delivery) -> RecordedStep | None:
-    """What changes for a call that the saga has given up."""
+    """Return the step corrected by a completion that came after the saga gave up the call; None if nothing changes."""
     check_reference(delivery.completion, step.call.reference)
     identified, undone = tool.undoes_without_result(step.call), step.compensation is Compensation.DONE
     if step.outcome is Outcome.REFUSED and step.call.reference is None:
@@ -216,7 +216,7 @@ def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery:
     return landed(step, tool, delivery.result)
 
 
-# Has an effect undone that its attempt reported after it was given up, unless the saga keeps the step.
+# Undoes an effect that was reported after its attempt was abandoned, unless the saga keeps the step.
 
 
 @activity.defn(name=HOLD_LATE)
@@ -235,7 +235,7 @@ async def hold_late_result(late: LateResult) -> None:
 
 
 async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
-    """Hand what has become known about a step, after its saga has ended, to the workflow of its residuals."""
+    """Hand a corrected step of a saga that has ended to its residuals workflow, starting that if necessary."""
     residuals = ResidualsInput(
         saga_id=saga.id,
         cause=Cause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
@@ -247,7 +247,7 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
 
 
 def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> bool:
-    """Whether the saga does not keep the step, and has not undone this very effect."""
+    """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
         # The probes of a recovery, or of the residuals' workflow, are not part of the step.
         given_up = step.outcome is Outcome.UNKNOWN and state in {SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
@@ -258,7 +258,7 @@ def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> 
 
 
 def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedStep:
-    """A step that had its effect after all, and has to be undone."""
+    """Return the step marked as done with this late result, and with its undo pending if the tool has one."""
     changes = {
         "outcome": Outcome.DONE,
         "result": result,

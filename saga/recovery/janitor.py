@@ -133,7 +133,7 @@ async def sweep_activity(look: SweepInput) -> Sweep:
 
 
 async def _measure(client: Client, swept: Sweep) -> None:
-    """Report what the janitor knows. Each worker reports the sweeps that it ran: only the newest one is current."""
+    """Publish the sweep's and the backlog's gauges. Across workers, only those of the newest sweep are current."""
     meter = activity.metric_meter()
     began = int(swept.began.timestamp())
     meter.create_gauge("countermand_last_sweep_seconds", "The time of the last sweep, since 1970.").set(began)
@@ -272,7 +272,7 @@ async def _was_reset(client: Client, run: WorkflowExecution, execution: str | No
 
 
 async def resume_append(client: Client, run: WorkflowExecution) -> None:
-    """Append the entries that a closed run had submitted. The log ignores entries that it already has."""
+    """Resubmit the audit appends that a closed run had scheduled. The log ignores entries that it already has."""
     async for event in client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history_events():
         task = event.activity_task_scheduled_event_attributes
         if task.activity_type.name == APPEND:

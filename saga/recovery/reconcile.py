@@ -73,7 +73,7 @@ async def reconcile(
     Effects are listed before sagas are read, so that the saga of every listed effect is found.
 
     Args:
-        client: Has the tools.
+        client: A client that was connected with the tools.
         own_queues: If given, a saga on another task queue is left out if this process lacks one of its tools.
         declared: An application's declared tools, whose effects are compared even if no saga names them any more.
 
@@ -162,13 +162,13 @@ def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None
 
 
 def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
-    """Whether a call had no outcome in a restored backup, and a person has kept everything that its saga did."""
+    """Return True if a step is missing or in doubt in a restored saga that an operator has accepted as committed."""
     is_unknown = step is None or (step.outcome is Outcome.UNKNOWN and step.in_effect)
     return saga.held and saga.state is SagaState.COMMITTED and is_unknown
 
 
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
-    """Whether the step's effect is part of a committed saga, or of a held one, which may have undone it since."""
+    """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
     undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
     stays = saga.state is SagaState.COMMITTED or (saga.held and saga.state is SagaState.NEEDS_ATTENTION)
     return stays and step.outcome is Outcome.DONE and not undone
@@ -239,7 +239,7 @@ def _finding(kind: FindingKind, tool: AnyTool, effect: ListedEffect, detail: str
 
 
 class RepairAction(Enum):
-    """How a finding is repaired: by the saga's recovery, by an operator's decision, or by hand at the provider."""
+    """How a finding is repaired: by recovery, as a residual for an operator to decide, or by hand at the provider."""
 
     RECOVER = auto()
     HOLD = auto()
@@ -247,7 +247,7 @@ class RepairAction(Enum):
 
 
 class Repairs(Frozen):
-    """What was started: ids of recovered sagas, and of those with new residuals; and the keys that are left by hand."""
+    """The ids of the sagas being recovered and of those with new residuals, and the keys left for manual repair."""
 
     recovered: tuple[str, ...]
     held: tuple[str, ...]
@@ -262,7 +262,7 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
 
     Args:
         finding: What does not agree.
-        state: Of the finding's saga; None if it has no history.
+        state: The state of the finding's saga; None if it has no history.
     """
     if finding.saga_id is None or finding.kind in {FindingKind.MISSING, FindingKind.AMOUNT_DIFFERS}:
         return RepairAction.BY_HAND
@@ -291,7 +291,7 @@ async def repair(
         client: Connected with ``CountermandPlugin``.
         reconciliation: What ``reconcile`` returned.
         task_queue: For the residuals of effects whose saga has no history.
-        options: Of the workflows that are started.
+        options: The options of the workflows that are started.
     """
     options = options or SagaOptions()
     accounts = await read_recorded_sagas(
@@ -319,9 +319,9 @@ async def repair(
 
 
 async def _held_as(client: Client, finding: Finding, account: RecordedSaga | None) -> str:
-    """The id under which a finding is repaired.
+    """Return the saga id under which a finding is repaired.
 
-    That of an execution which Temporal lacks is ``<saga>:<execution>``. Another saga may have its id by now, or get it
+    If Temporal lacks the finding's execution, this is ``<saga>:<execution>``. Another saga may use the plain id, now or
     later, as the next turn of a conversation does after a restore.
     """
     saga_id, key = finding.saga_id or "", parse_key(finding.key)

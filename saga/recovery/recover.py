@@ -36,9 +36,9 @@ from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, resume_revo
 class SagaSnapshot:
     """The newest run of each of a saga's workflows: its status, or None if the workflow does not exist.
 
-    ``state`` is the saga's by its own workflow, or by the recovery that completed after it. ``returned``: that
-    workflow ran to its end, so it has handed an unfinished rollback to the residuals' workflow. ``held``: by a
-    restore, so that only a person may undo it.
+    ``state``: the saga's state, from its own workflow or from a recovery that completed after it. ``returned``: that
+    workflow was not terminated or timed out, so it has handed any unfinished rollback to the residuals workflow.
+    ``held``: the saga was held after a restore, so only a person may undo it.
     """
 
     saga: WorkflowExecutionStatus | None = None
@@ -75,7 +75,7 @@ def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
         healing = snapshot.state is SagaState.COMPENSATING and snapshot.returned and snapshot.residuals is not None
         if snapshot.state in UNFINISHED and not healing:
             return RecoveryAction.ROLL_BACK
-    # Also without the saga's history: it was revoked by its record.
+    # Checked even if the saga's history is gone: a saga can be revoked from its record.
     if snapshot.revocation not in {None, running, completed}:
         return RecoveryAction.RESUME_REVOCATION
     if snapshot.residuals in CUT_OFF:
@@ -166,7 +166,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
 
 
 async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
-    """Hold the residuals of a saga whose workflow closed before it could start theirs."""
+    """Start the residuals workflow for a saga whose own workflow closed before it could do so."""
     tools = await tools_for(client, saga_id)
     residuals = ResidualsInput(
         saga_id=saga_id,

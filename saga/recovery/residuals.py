@@ -1,4 +1,4 @@
-"""Residuals, for a client: have them held by their workflow, and decide them."""
+"""Client-side operations on residuals: hand steps to the residuals workflow, send decisions, and await the result."""
 
 import asyncio
 import uuid
@@ -21,7 +21,7 @@ from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.recovery.sagas import read_residuals
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
-"""How a workflow closes without running any more of its code."""
+"""The statuses of a workflow that was closed without running any more of its code."""
 
 
 class NoSuchResidual(CountermandError):
@@ -33,10 +33,10 @@ class ResidualsUnresponsive(CountermandError):
 
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
-    """Hold steps of a saga as residuals, in addition to those already held."""
+    """Add steps to a saga's residuals workflow, starting it if it is not running."""
     steps, held = slim(residuals.steps), await was_held(client, residuals.saga_id)
     if held:
-        # Whatever becomes known, it stays a person's decision.
+        # After a restore, only a person may start an undo, whatever is learned about the steps.
         steps = (*(for_a_person(step) for step in steps if step.tool != AFTER_BACKUP.name), after_backup(steps[0].call))
     await client.start_workflow(
         ResidualsWorkflow.run,
@@ -104,7 +104,7 @@ async def settled(client: Client, report: SagaReport) -> SagaReport:
 
 
 async def latest_report(client: Client, report: SagaReport) -> SagaReport:
-    """What has become of a rollback that was unfinished in this report; the same report if no worker responds."""
+    """Return the current report of an unfinished rollback, or ``report`` itself if no worker responds."""
     held = await read_residuals(client, f"{RESIDUALS}{report.id}")
     return held.saga if held else report
 

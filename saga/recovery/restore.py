@@ -42,10 +42,10 @@ _UNDER_WAY = (
 )
 
 _NEWS = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
-"""The id of a workflow with news about a step, which may start its undo."""
+"""Matches the id of a workflow that delivers a late result or a completion, and captures its saga's id."""
 
 _WORKER_ANSWERS = 3
-"""Seconds."""
+"""Seconds to wait for a worker to take a test task."""
 
 _LISTED_WITHIN = 1.5
 """Seconds until Temporal lists a workflow that was started just before the backup, or before its parent was stopped."""
@@ -63,7 +63,7 @@ class Held(Frozen):
 async def check_no_workers(client: Client, task_queue: str) -> None:
     """Raise ``CountermandError`` if a worker serves this queue, or that of a workflow under way.
 
-    Temporal lists a worker for minutes after it has stopped, so each queue gets a task that does nothing.
+    Temporal still lists a worker for minutes after it has stopped, so this sends each queue a no-op task instead.
     """
     queues = sorted({task_queue} | {run.task_queue async for run in client.list_workflows(_UNDER_WAY)})
     tasks = [
@@ -89,7 +89,7 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 
 
 async def hold_everything(client: Client) -> Held:
-    """Hold every saga that is under way or waits for the janitor, and stop what would start more."""
+    """Hold every unfinished saga for an operator, and terminate the workflows that could start sagas or effects."""
     sagas: set[str] = set()
     stopped: set[str] = set()
     while True:
@@ -108,7 +108,7 @@ async def hold_everything(client: Client) -> Held:
         new = (lost | {_saga_of(run.id) for run in active if run.id not in starters}) - sagas
         await bounded_gather(partial(_stop, client), starters)
         await bounded_gather(partial(_hold, client), new)
-        # Only after its hold, or the janitor could undo a saga. The hold has replaced the workflow of its residuals.
+        # Stop a saga only after holding it, or the janitor could undo it. The hold has replaced its residuals workflow.
         others = {run.id for run in active if not run.id.startswith(RESIDUALS)} - starters
         await bounded_gather(partial(_stop, client), others)
         if not (new or starters or others):
@@ -135,7 +135,7 @@ async def _stop(client: Client, workflow_id: str) -> None:
 
 
 async def _hold(client: Client, saga_id: str) -> None:
-    """Start the workflow of a saga's residuals, in place of any that runs."""
+    """Hold a saga for an operator: start its residuals workflow with all known steps, replacing a running one."""
     workflows = await workflows_of(client, saga_id)
     if not workflows:
         return
@@ -175,7 +175,7 @@ async def _hold(client: Client, saga_id: str) -> None:
 async def _handed_over(
     client: Client, workflow_id: str, recorded: Collection[RecordedStep]
 ) -> dict[tuple[str, str], RecordedStep]:
-    """The steps that a workflow of residuals was given, unless their undo has begun since."""
+    """Return the steps that a residuals workflow received, except those whose undo has begun since."""
     undone = {(step.call.step_key, step.tool): step.undo_started for step in recorded}
     steps: dict[tuple[str, str], RecordedStep] = {}
     async for event in client.get_workflow_handle(workflow_id).fetch_history_events():

@@ -19,7 +19,7 @@ class RetryActivity:
 
     @workflow.run
     async def run(self, retry: Retry) -> None:
-        """Retry a notification for three days, and the others without limit: they keep a guarantee."""
+        """Run the activity, retrying a notification for three days and the other activities without limit."""
         sends = retry.activity == SEND
         running = workflow.start_activity(
             retry.activity,

@@ -41,7 +41,7 @@ from countermand.saga.model.types import Frozen
 QUERY_TIMEOUT = timedelta(seconds=5)
 
 _ONLY_IF_NOT_CUT_OFF = QueryRejectCondition.NOT_COMPLETED_CLEANLY
-"""For queries to a saga's own workflow. After a termination its recovery knows more."""
+"""Rejects queries to a workflow that did not complete cleanly. After a termination, the recovery has the report."""
 
 _LISTED_AT_ONCE = 50
 
@@ -131,7 +131,7 @@ async def list_sagas(
 
 
 async def _summaries(client: Client, saga_ids: Collection[str], state: SagaState | None) -> dict[str, SagaSummary]:
-    """The sagas of these ids that are in a state, or in any: a recovery, say, may have changed it."""
+    """Summarise these sagas by id, keeping those whose newest workflow is in ``state``, or all if that is None."""
     if not saga_ids:
         return {}
     ids = ", ".join(quoted(name) for saga_id in saga_ids for name in workflow_ids_of(saga_id))
@@ -280,7 +280,7 @@ async def list_saga_ids(client: Client, task_queues: Collection[str] = ()) -> se
 def deciding_run(
     saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None
 ) -> WorkflowExecutionDescription:
-    """A saga's newest run, or the recovery that completed after it."""
+    """Return the run that determines a saga's state: a completed recovery that followed its newest run, or that run."""
     if recovery is None or recovery.status is not WorkflowExecutionStatus.COMPLETED:
         return saga
     return recovery if saga.close_time is not None and saga.close_time <= recovery.start_time else saga
@@ -293,11 +293,11 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
 
 
 async def workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
-    """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
+    """Describe a saga's workflows in start order, omitting superseded ones and recoveries aborted by a reset."""
     executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
     *_, revocation, residuals = executions
     if revocation and residuals and residuals.close_time and residuals.close_time < revocation.start_time:
-        # They were settled, and the saga was committed, before it was revoked.
+        # The residuals were settled, and the saga committed, before it was revoked.
         executions.pop()
     return [
         execution

@@ -33,7 +33,7 @@ GRACE_PERIOD = timedelta(seconds=30)
 """How long a workflow may run before it is examined, and how long its task may wait for a worker."""
 
 _DELIVERIES = (AUDIT, NOTIFY)
-"""The ids of workflows that are stuck while their activity fails. That of a late result fails until its saga ends."""
+"""Id prefixes of workflows that count as stuck while their activity fails. For a late result, failing is normal."""
 
 _OTHER_TYPES = ("ChatSession", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
 """Countermand's workflows without the search attribute ``SagaState``."""
@@ -41,7 +41,7 @@ _OTHER_TYPES = ("ChatSession", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWor
 _LAST_EVENTS = 20
 
 _QUICK_LOOK = 50
-"""Thousands of sagas may wait for days, and examining one takes a request."""
+"""The most workflows that a partial check examines. Each costs a request, and thousands of sagas may be waiting."""
 
 _TOO_LARGE = {
     WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_PAYLOADS_TOO_LARGE,
@@ -144,7 +144,7 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
 
 
 async def _cause(client: Client, execution: Listed) -> tuple[StuckCause, str]:
-    """Why its workflow task fails, by the last failure in its history; Temporal records only the first of a row."""
+    """Diagnose a failing workflow task from the last failure in history. Temporal records only a series' first."""
     failed = await _last_failure(client, execution)
     if failed is None:
         return StuckCause.OTHER, "its workflow tasks time out: is its worker overloaded?"
@@ -219,8 +219,8 @@ async def stranded_steps(client: Client, task_queues: Collection[str] = ()) -> l
     An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
 
     Args:
-        client: Has the tools.
-        task_queues: Those of the applications to check; by default all sagas are checked.
+        client: A client that was connected with the tools.
+        task_queues: The task queues of the applications to check; by default all sagas are checked.
     """
     by_saga = await bounded_gather(
         lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client, task_queues))
@@ -238,7 +238,7 @@ async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
 
 
 def _problem(step: RecordedStep, tools: Toolset) -> str:
-    """Why a step could not be undone; empty if it could, or never could."""
+    """Return why these tools can't undo a step; empty if they can, or if the step is not compensable."""
     tool = tools.find(step.tool)
     if tool is None:
         return "unknown tool"

@@ -87,7 +87,7 @@ class UndoSaga:
 
     @workflow.run
     async def run(self, start: UndoSagaInput) -> SagaReport:
-        """Undo the saga; returns its ledger. A revocation reports irreversible steps as residuals.
+        """Undo the saga and return its report. A revocation reports irreversible steps as residuals.
 
         Raises:
             ApplicationError: A lost saga was reset after its histories were read. Its new run may have committed.
@@ -108,12 +108,12 @@ class UndoSaga:
 
     @workflow.query(name="countermand.status")
     def status(self) -> SagaReport:
-        """The current ledger."""
+        """Return the saga's current report."""
         return self._saga.report()
 
 
 async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, again: bool = False) -> bool:
-    """Start the workflow; returns False if it runs, or has completed and is not to run ``again``."""
+    """Start ``UndoSaga``. Returns False if it is already running, or has completed and ``again`` is not set."""
     prefix, memo = (REVOKE, {"by": start.why.by}) if isinstance(start.why, Revoked) else (RECOVER, None)
     reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE if again else WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
     try:
@@ -153,7 +153,7 @@ class NotRevocable(CountermandError):
 
 
 class Revocation(Frozen):
-    """What requested a revocation, and its report once it has ended."""
+    """The id of the request for a revocation (``by``), and the revocation's report once it has completed."""
 
     by: str
     report: SagaReport | None
@@ -247,7 +247,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     saga, recovery = await describe_workflow(client, saga_id), await describe_workflow(client, f"{RECOVER}{saga_id}")
     if saga is None:
         state = (await _record(client, saga_id)).state
-        # The record has the state after a revocation, whose result a repeated request gets while Temporal has it.
+        # The record shows the revoked state. Treat it as committed, so a repeated request gets the revocation's result.
         if await revocation(client, saga_id):
             state = SagaState.COMMITTED
     elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:

@@ -22,7 +22,7 @@ _cache: ContextVar[ContextCache | None] = ContextVar("cache", default=None)
 
 
 def publish_facts_to(cache: ContextCache) -> AbstractContextManager[None]:
-    """Publish the facts stored by a worker's tools to a cache; run the worker inside.
+    """Return a context manager in which a worker's tools publish the facts that they store to ``cache``.
 
     Without it, readers query the session each time.
     """

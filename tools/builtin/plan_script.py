@@ -36,13 +36,13 @@ async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted
     All of it is planned first, without effects. If it fails, everything that it did is undone. Use it for many calls
     that depend on each other; don't call other tools in the same message.
     """
-    # Nothing of what the script says may be in the result: agents own the ids that results contain.
+    # The result must not contain text from the script: an agent owns every id that appears in a result.
     return ScriptStarted(planned_steps=len(args.plan))
 
 
 @activity.defn(name=CONTINUE_SCRIPT)
 async def continue_script(given: Continuation) -> ScriptProgress:
-    """Run a script up to the call that follows the answered ones."""
+    """Replay a script with the recorded answers, up to its next tool call or its end."""
     # Loaded here, since clients and workflows import this module too.
     with needs_extra("scripts", "run_plan_script"):
         from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
@@ -52,7 +52,7 @@ async def continue_script(given: Continuation) -> ScriptProgress:
 
 @activity.defn(name=CHECK_ARGUMENTS)
 async def check_arguments(call: HostCall, planning: bool) -> JsonObject | str:
-    """The arguments of a graph's tool as its step records them, or why they are invalid. Its saga has no model."""
+    """Validate a call's arguments for a saga without the tool's schema. Return their stored form, or an error text."""
     try:
         return stored_arguments(parse_arguments(served_tools().named(call.tool).args, call.args, dry_run=planning))
     except PolicyRefused as refusal:

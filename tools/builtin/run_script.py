@@ -34,7 +34,7 @@ BACKENDS: Mapping[SandboxName, Sandbox] = {
 
 
 def run_scripts_in(sandbox: Sandbox) -> AbstractContextManager[None]:
-    """Run the scripts of a worker's tools in a sandbox; run the worker inside. Without it, they are refused."""
+    """Return a context manager in which a worker runs scripts in ``sandbox``. Outside it, scripts are refused."""
     return bound(_sandbox, sandbox)
 
 

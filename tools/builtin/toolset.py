@@ -28,7 +28,7 @@ from countermand.tools.decorator import irreversible, read_only
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 
 
-# The request to a person to allow more model calls than a budget does, and the count of a tenant's day.
+# Model budgets: a tool that asks a person to extend one, and an activity that counts a tenant's daily use.
 #
 # No agent has this tool; a saga runs it when a budget is used up (``saga/driven/model_log.py``).
 
@@ -40,7 +40,7 @@ class BudgetExtended(Frozen):
 @read_only(approval="always").define
 async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
     """Make a used-up budget for model calls available once more."""
-    # It only reads as far as a saga is concerned: what model calls used stays used, also if the saga is undone.
+    # Declared as a read because there is nothing to undo: model usage still counts after a rollback.
     if args.day is not None:
         day = LimitsInput(tenant=args.tenant, day=args.day)
         await restart_model_use(activity.client(), day, task_queue=activity.info().task_queue)
@@ -49,7 +49,7 @@ async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> Bu
 
 @activity.defn(name="count_model_use")
 async def count_in_day(day: LimitsInput, used: Used) -> Used:
-    """Count a model call in a tenant's day, and return what all have used."""
+    """Add a model call's usage to a tenant's daily total, and return that total."""
     info = activity.info()
     call = ModelUse(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
     return await count_model_use(activity.client(), day, call, task_queue=info.task_queue)

@@ -1,4 +1,4 @@
-"""Gives an undo, a probe, a queued call or a script's the context variables and the ``configurable`` of its call.
+"""Restores a call's context variables and ``configurable`` for undos, probes, queued calls and calls from scripts.
 
 Applications keep their tenant there, and an undo that got the default would report success for another tenant. The
 process that made a call has all its values. They may be secrets, so another process gets only those that the
@@ -41,7 +41,7 @@ _SETTING = "configurable."
 application_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("application_loop", default=None)
 
 _BLOCKED_AFTER = 1.0
-"""Seconds. A loop that does not respond may be waiting for this very undo, in a synchronous ``with``."""
+"""Seconds until the application's loop counts as blocked. It may be waiting for this undo, in a sync ``with``."""
 
 
 @dataclass(frozen=True)
@@ -57,13 +57,13 @@ class CallContext:
         self._held[:] = [(result, as_json(result))]
 
     def held(self) -> list[object]:
-        """That result, unless the application has changed it. A second check may find another effect than it names."""
+        """Return ``[result]``, or ``[]`` if none is held, it was mutated, or this is an undo's second check."""
         unchanged = [result for result, shown in self._held if as_json(result) == shown]
         return unchanged if unchanged and not activity.info().activity_id.endswith(":check") else []
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
-        """That of the calling code, without its graph run and transaction, which will have ended."""
+        """Capture the calling code's context, except its graph run and transaction, which will have ended."""
         of_run, settings = (block_scope, var_child_runnable_config), config.get("configurable", {})
         return cls(
             {variable: value for variable, value in copy_context().items() if variable not in of_run},
@@ -71,7 +71,7 @@ class CallContext:
         )
 
     def recorded(self, listed: Listed, principal: Principal) -> RecordedContext:
-        """What the saga keeps. Raises ``ToolDeclarationError`` for a listed value that JSON would change."""
+        """Return the values that the saga records. Raises ``ToolDeclarationError`` if a listed one is not a scalar."""
         values = {variable.name: _as_json(variable.name, value) for variable, value in self._listed(listed)}
         for name, value in self.settings.items():
             if value is not None:
@@ -94,11 +94,11 @@ class CallContext:
 
 
 captured_contexts: ContextVar[tuple[Mapping[str | None, CallContext], Listed]] = ContextVar("captured_contexts")
-"""In an activity: the contexts of this process's calls in its saga by their requests, and the application's list."""
+"""In an activity: the contexts of the saga's calls from this process, by request, and the ``undo_context`` list."""
 
 
 def with_call_context(tool: AnyTool) -> AnyTool:
-    """The tool, with each function that runs on a worker in the context of its step's call."""
+    """Return a copy of a tool whose forward call, undo and probe run in the context of the original call."""
 
     def wrap(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
         @wraps(function)
@@ -138,7 +138,7 @@ def _not_here(what: str) -> ToolUnavailable:
 
 
 class _Unknown:
-    """A value that only the calling process had."""
+    """A placeholder for a value that only the calling process had. Using it raises ``ToolUnavailable``."""
 
     def _fail(self, *_operands: object) -> NoReturn:
         raise _not_here(type(self).__name__)
@@ -155,7 +155,7 @@ def _unknown(name: str) -> object:
 
 
 def on_application_loop(function: Function) -> Function:
-    """The function, with whatever it leaves to be awaited moved to the application's loop, if that runs."""
+    """Wrap a function so that any awaitable it returns runs on the application's event loop, if that loop responds."""
 
     @wraps(function)
     def call(**arguments: object) -> object:

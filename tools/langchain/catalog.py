@@ -19,7 +19,7 @@ _by_name: dict[str, dict[object, AnyTool]] = {}
 
 
 def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
-    """List a tool, unless it was made for one request: its undo may hold that user's account."""
+    """Register a tool, unless it was created for one request: its undo may hold that user's account."""
     listed = _by_name.setdefault(tool.name, {})
     place = (code.__module__, getattr(code, "__qualname__", ""))
     if not any(map(_holds_state, callbacks)):
@@ -31,7 +31,7 @@ def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
 
 
 def add_typed(tool: AnyTool) -> None:
-    """List a tool over pydantic models, unless it was made for one request, or is a copy in a workflow's sandbox."""
+    """Register a tool with pydantic arguments, unless it was created for one request or in a workflow's sandbox."""
     listed = _by_name.setdefault(tool.name, {})
     if tool.module not in {"__main__", ""} and not workflow.unsafe.in_sandbox():
         listed[id(tool)] = tool
@@ -46,7 +46,7 @@ def tools() -> dict[str, AnyTool]:
 
 
 def namesakes(name: str) -> list[AnyTool]:
-    """The listed tools with a name; or else the tool that a script holds in a global variable of that name."""
+    """Return the registered tools with this name, or else the tool in the ``__main__`` global of that name."""
     of_script = getattr(vars(sys.modules["__main__"]).get(name), "declaration", None)
     is_declared = isinstance(of_script, Tool) and of_script.name == name
     return list(_by_name.get(name, {}).values()) or ([cast("AnyTool", of_script)] if is_declared else [])

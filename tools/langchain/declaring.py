@@ -42,10 +42,10 @@ from countermand.tools.langchain.saga_tool import (
 from countermand.tools.results import Results, failure_in, finished, is_partial, result_type
 
 _PATIENT = Execution(timeout=timedelta(minutes=5))
-"""For an effect without a key or a probe: giving up on it early would only leave it in doubt."""
+"""A long timeout for a tool without a key or a probe: timing out early would only leave its outcome unknown."""
 
 _PATIENT_UNDO = Execution(undo_timeout=_PATIENT.timeout)
-"""A slow undo that is given up continues in its thread, and the next attempt would run alongside it."""
+"""A long undo timeout: an undo that times out continues in its thread, and would overlap with the next attempt."""
 
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
@@ -172,7 +172,7 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
 
 
 def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:
-    """An optional parameter would get its default, and not the call's user."""
+    """Reject a callback's optional parameter that names an injected argument: it would silently get its default."""
     injected = tool._injected_args_keys - parameters.keys - parameters.contexts - {"principal"}  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     for callback in callbacks:
         for name, parameter in inspect.signature(callback).parameters.items():
@@ -196,7 +196,7 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 def _forward(
     tool: BaseTool, parameters: StepParameters, results: Results, declared: Declaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """The call as a team, a plan, a script or the outbox makes it: on a worker, without a graph."""
+    """Build the function that runs the tool on a worker, without a graph: for teams, plans, scripts and the outbox."""
     from_graph = _filled_by_graph(tool)
     run = on_application_loop(run_detached) if is_async(tool) else run_detached
 
@@ -227,7 +227,7 @@ def _forward(
 def record_result(
     result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
 ) -> BaseModel:
-    """What a tool's code returned, for its step. Raises ``ToolError`` unless that is a success."""
+    """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
     if (error := error_in(result)) is not None:
         raise declared.tool_error(ToolException(error), results, getattr(message_in(result), "content", None))
     result = finished(result)

@@ -42,7 +42,10 @@ _MAX_MESSAGE_LENGTH = 300
 
 
 def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
-    """The arguments that a model may pass: the schema without the idempotency keys. See ``compile_validator``."""
+    """Build a pydantic model that validates arguments by ``schema``, without its idempotency keys.
+
+    ``of`` names the schema in errors, as in ``compile_validator``.
+    """
     # Errors must name places in the schema as its author wrote it.
     compile_validator(schema, of)
     named = [part.get("properties") for part in _applicable(schema)]

@@ -39,7 +39,7 @@ class ExternalResult(BaseModel):
 
 
 def results_for(annotation: object, pick: Callable[[Any], object] | None = None) -> Results:
-    """How to record the results of a function with this return annotation, or what ``pick`` takes of them."""
+    """Return the ``Results`` that records values of this return annotation, or the part that ``pick`` selects."""
     if pick is not None:
         return AnyResults(hints_of(pick).get("return", Any), pick)
     if (
@@ -162,7 +162,7 @@ def _unwrapped(fields: JsonObject) -> JsonValue:
 
 
 def _unchanged(fields: JsonObject, restored: object) -> object:
-    """Raises ``ToolRefused`` if a class has changed since the call, so that a default could replace a value."""
+    """Return ``restored`` if it matches the recorded fields. Raises ``ToolRefused`` if not, as after a class change."""
     stored, read = _unwrapped(fields), as_json(restored)
     if changed := difference(stored, read, values=False) or difference(stored, read, values=True):
         raise ToolRefused(f"the call's result can't be read: {changed}")
@@ -174,7 +174,7 @@ def _name_of(known: type) -> str:
 
 
 def _declared_classes(annotation: object) -> set[type]:
-    """The records and enumerations in an annotation, also those in the fields of others."""
+    """Return the models, dataclasses, enums and similar classes in an annotation, including those of nested fields."""
     classes: set[type] = set()
     hints = [annotation]
     while hints:
@@ -199,7 +199,7 @@ def _hints_of_fields(record: type[object]) -> list[object]:
 
 
 def _classes_in(value: object) -> Iterator[type]:
-    """The records and enumerations in a value."""
+    """Yield the classes of the models, dataclasses, enums and similar objects in a value, recursively."""
     if _is_restored(type(value)):
         yield type(value)
     parts: Iterable[object] = ()
@@ -216,13 +216,13 @@ def _classes_in(value: object) -> Iterator[type]:
 
 
 def _is_restored(kind: type[object]) -> bool:
-    """Whether LangGraph's format calls this class. It knows models, secrets and named tuples by their methods."""
+    """Whether LangGraph's deserializer instantiates this class: a model, secret, named tuple, enum or dataclass."""
     has_method = any(hasattr(kind, name) for name in ("model_dump", "dict", "get_secret_value", "_asdict"))
     return has_method or issubclass(kind, Enum) or dataclasses.is_dataclass(kind)
 
 
 def as_json(value: object) -> JsonValue:
-    """Any value as JSON, as far as that can show it."""
+    """Convert any value to JSON, using text for whatever JSON can't represent."""
     try:
         return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
     except ValueError:

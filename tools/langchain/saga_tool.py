@@ -45,7 +45,7 @@ class StepParameters:
     contexts: frozenset[str]
 
     def values(self, step: StepContext) -> dict[str, object]:
-        """Their values for a step."""
+        """Return each parameter's value: the step's idempotency key, or its ``StepContext``."""
         return {**dict.fromkeys(self.keys, step.key), **dict.fromkeys(self.contexts, step)}
 
 
@@ -54,7 +54,7 @@ class Definition:
     """What a ``SagaTool`` adds to the tool that it wraps.
 
     Attributes:
-        needs_principal: Whether its undo or probe asks for one.
+        needs_principal: Whether one of its callbacks, such as its undo or probe, takes a ``principal`` parameter.
         on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
         script_tools: If it runs plan scripts, the tools that these may call.
     """
@@ -133,7 +133,7 @@ def current_scope(config: RunnableConfig | None = None) -> Scope | None:
 
 
 def _scope_in(config: RunnableConfig) -> Scope | None:
-    """A graph with a thread of its own inherits the run's callback handler, but not its ``configurable``."""
+    """Find the scope in a config's ``configurable``, or in its callbacks: a graph on its own thread has only those."""
     callbacks = config.get("callbacks")
     handlers = callbacks if isinstance(callbacks, list) else callbacks.handlers if callbacks else []
     scopes = (getattr(handler, "countermand_scope", None) for handler in reversed(handlers))
@@ -155,7 +155,7 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
 
     @property
     def func(self) -> Function:
-        """The function, in whose annotations ``ToolNode`` looks for injected arguments. In a transaction, a step."""
+        """The tool's function, which ``ToolNode`` inspects for injected arguments. In a transaction, it runs a step."""
         code = code_of(self.wrapped)
 
         @wraps(code)
@@ -171,7 +171,7 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
 
     @property
     def __name__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The name, as the function that it decorates has one."""
+        """The tool's name, so that the tool can stand in for the function that it decorates."""
         return self.name
 
     @override
@@ -231,7 +231,7 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         return scope
 
 
-# Calls the code of a LangChain tool, below its error handling, which would return an error like a result.
+# Calls the code of a LangChain tool directly: LangChain's error handling would return an error like a result.
 
 
 def is_async(tool: BaseTool) -> bool:
@@ -279,7 +279,7 @@ async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> objec
 
 
 def message_in(result: object) -> ToolMessage | None:
-    """The message for the model, if a tool has written it itself."""
+    """Return the ``ToolMessage`` in a tool's result, or None if the tool did not build one itself."""
     match result:
         case (ToolMessage() as message) | Command(update={"messages": [*_, ToolMessage() as message]}):
             return message
@@ -315,7 +315,7 @@ def text_of(result: object) -> str:
 
 
 def as_function(tool: BaseTool) -> Function:
-    """A tool as an undo: a function whose parameters are the tool's, including those that only a graph can fill."""
+    """Wrap a tool for use as an undo: a function with the tool's parameters, including those that a graph injects."""
     tool = getattr(tool, "wrapped", tool)
     if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
@@ -350,7 +350,7 @@ def as_function(tool: BaseTool) -> Function:
 
 
 def _parameter_for(tool: BaseTool, name: str) -> str:
-    """The parameter that asks for an argument of an undo's schema."""
+    """Return the Python parameter name for an argument in an undo tool's schema."""
     if is_key(name) or is_original_key(name):
         return KEY if is_key(name) else ORIGINAL_KEY
     if not name.isidentifier():
@@ -371,7 +371,7 @@ def _is_nullable(field: JsonValue) -> bool:
 
 
 def _answer_in(result: object) -> object:
-    """What an undo says in its content and artifact. MCP adapters put the structured result in the artifact."""
+    """Extract an undo's outcome from its content and artifact, where MCP adapters put the structured result."""
     artifact = cast("tuple[object, JsonValue]", result)[-1] if type(result) is tuple else None
     structured = artifact.get("structured_content") if isinstance(artifact, dict) else None
     if failure_in(structured, {}):

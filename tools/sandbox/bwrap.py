@@ -72,7 +72,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
     return SandboxResult(**dict(parse_outcome(report)), backend="bwrap", isolation_level="shared-kernel")
 
 
-# The filter that keeps system calls from programs in a sandbox which shares the machine's kernel.
+# The seccomp filter that blocks dangerous system calls in a sandbox which shares the machine's kernel.
 
 
 @contextmanager

@@ -22,7 +22,7 @@ IsolationLevel = Literal["shared-kernel", "vm"]
 """What separates a job from the machine: the kernel that both use, or a virtual machine with its own kernel."""
 
 SandboxName = Literal[IsolationLevel, "firecracker"]
-"""What an operator can choose: the tested backend of a level, or the unverified one."""
+"""The sandboxes that an operator can choose: an isolation level's tested backend, or the unverified Firecracker."""
 
 INSIDE = Path(__file__).with_name("inside.py").read_text("utf-8")
 """The program that runs a job inside of a sandbox."""
@@ -101,7 +101,7 @@ Sandbox = Callable[[Mapping[str, bytes], Sequence[str], Limits], Awaitable[Sandb
 
 
 def largest_report(limits: Limits) -> int:
-    """The size in bytes that a true report can't exceed. JSON escapes a character of text with up to six."""
+    """Return the maximum size in bytes of a genuine report. JSON may escape one character as six bytes."""
     return 14 * limits.output + 100_000
 
 

@@ -132,7 +132,7 @@ def _find_kernel() -> Path:
 
 
 def initial_file_system(job: bytes, python: Path, busybox: Path) -> bytes:
-    """An archive for the kernel to start from; some 40 MB. The first one takes a second."""
+    """Build the initramfs (about 40 MB) with Python, busybox and the job. The first call takes a second."""
     return _system(python, busybox) + _entry(Path("/job"), _PROGRAM, job) + _entry(Path("TRAILER!!!"), 0)
 
 
@@ -170,7 +170,7 @@ def _output(*command: str | Path) -> str:
 
 
 def _entry(file: Path, mode: int, content: bytes = b"") -> bytes:
-    """A file as cpio's format ``newc`` has it (Linux: driver-api/early-userspace/buffer-format)."""
+    """Encode a file as a cpio ``newc`` entry (Linux: driver-api/early-userspace/buffer-format)."""
     path = str(file).lstrip("/").encode() + b"\0"
     fields = (0, mode, 0, 0, 1, 0, len(content), 0, 0, 0, 0, len(path), 0)
     header = b"070701" + b"".join(b"%08X" % field for field in fields) + path

@@ -37,7 +37,7 @@ LIMITS: ResourceLimits = {
     "max_recursion_depth": 200,
     "max_suspensions": 10 * MAX_CALLS,
 }
-"""For the time between two tool calls, and the interpreter's memory."""
+"""The interpreter's limits, such as its memory and the time between two tool calls."""
 
 _ALWAYS_THE_SAME: OSPolicy = {
     "datetime": datetime(2000, 1, 1, tzinfo=UTC),

@@ -75,7 +75,7 @@ WAITS = Table(
 
 
 class Conflict(Exception):
-    """Another transaction got in between: run this one again."""
+    """A concurrent transaction interfered with this one, which must be retried."""
 
 
 def reason_of(error: DBAPIError) -> str:

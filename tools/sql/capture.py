@@ -18,7 +18,7 @@ from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
 from countermand.tools.sql.tables import Change, Definition, Image, Tables, differing, matches, part, row_name
 
 COUNTS = "countermand_counts"
-"""The execution option of an update that only adds to these columns."""
+"""The SQLAlchemy execution option that marks an update as an addition to counters. Its value lists their columns."""
 
 _ENDS_TRANSACTION = re.compile(
     r"(^|;)(\s|--[^\n]*\n|/\*.*?\*/)*+(COMMIT|END|ABORT|ROLLBACK(?! TO SAVEPOINT sa_))\b", re.IGNORECASE | re.DOTALL
@@ -42,7 +42,7 @@ class Capture:
 
     Attributes:
         changes: In order; an undo reverses them one by one, the last first.
-        plain: Whether that is sure to work: each statement changed one row of a plain table.
+        plain: Whether the undo needs no rehearsal: each statement changed one row of a ``TableVersion.plain`` table.
     """
 
     def __init__(self, tables: Tables) -> None:

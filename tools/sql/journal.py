@@ -194,7 +194,7 @@ def _undo_delete(tables: Tables, definition: Definition, change: Change, row: Im
 def _undo_update(tables: Tables, definition: Definition, change: Change, values: Image) -> None:
     _check_columns(definition, values)
     current = _compare(tables, change, tables.image(definition, change.key))
-    # What others have changed since is a counter, or harmless.
+    # A column that differs by now is a counter (subtract this call's amount) or harmless (keep its value).
     for name in differing(part(change.after or {}, values), current):
         values[name] = plus(current[name], change.amounts[name].copy_negate()) if change.counted else current[name]
     if not (changed := differing(values, current)):
@@ -254,7 +254,7 @@ def _check_columns(definition: Definition, image: Image) -> None:
 
 
 def _check_kinds(tables: Tables, definition: Definition, change: Change) -> None:
-    """A migration to another type converts the values, such as euros to cents, but not those in the journal."""
+    """Refuse the undo if a migration changed a written column's type: the journal's values were not converted."""
     for name in tables.significant(change.table, part(change.before or {}, change.written)):
         if definition.kinds.get(name) not in {None, change.kinds[name]}:
             column = f"{change.table}.{name}"
@@ -265,7 +265,7 @@ def _check_kinds(tables: Tables, definition: Definition, change: Change) -> None
 
 
 def _check_backfill(tables: Tables, definition: Definition, change: Change, added: Sequence[str]) -> None:
-    """A new column's default is right for a restored row only if all the other rows have it too."""
+    """Refuse to restore a row with a new column's default, unless all other rows have that default too."""
     defaults = tables.significant(change.table, part(tables.image(definition, change.key) or {}, added))
     for name, default in bound(defaults).items():
         stored = type_coerce(tables.dialect.exact(definition.table.c[name]), AsStored())

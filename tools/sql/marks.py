@@ -1,4 +1,4 @@
-"""Marks keep other sagas from making a step irreversible while its saga is open.
+"""Marks: locks on rows and unique values, which keep other sagas from making an open saga's step irreversible.
 
 A changed row is marked exclusively, and so is a unique value that appears or disappears. References to such a value
 share its mark. So do additions to a counter, by the escrow method (O'Neil, 1986): an addition is allowed if the

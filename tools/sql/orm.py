@@ -12,7 +12,7 @@ from countermand.tools.sql.bookkeeping import Conflict
 from countermand.tools.sql.tables import row_name
 
 _Comparable = int | float | Decimal | str | date | Enum | None
-"""Other values may have been changed in place, or compare by identity."""
+"""The types whose loaded values are compared. Others may have been mutated in place, or compare by identity."""
 
 
 def open_session(connection: Connection) -> Session:
@@ -34,7 +34,10 @@ def open_session(connection: Connection) -> Session:
 
 
 def _lock_unchanged(session: Session, state: InstanceState[object], flushed: set[str]) -> None:
-    """Compare the attributes that are overwritten for the first time; the database may have rounded the others."""
+    """Lock an object's row, and raise ``Conflict`` if an attribute to be overwritten has changed since it was loaded.
+
+    Attributes in ``flushed`` were written before and are skipped, because the database may have rounded them.
+    """
     mapper, key = state.mapper, state.identity or ()
     loaded = {
         attribute: value

@@ -115,7 +115,7 @@ def row_name(table: str, key: Iterable[object]) -> str:
 
 
 def part(image: Image, columns: Iterable[str]) -> Image:
-    """Those of the columns that an image has; a migration may have added or dropped others."""
+    """Return an image restricted to ``columns``, skipping any that it lacks, as it may after a migration."""
     return {name: image[name] for name in columns if name in image}
 
 
@@ -138,13 +138,13 @@ def plus(value: JsonValue, amount: Decimal) -> JsonValue:
 
 
 def encoded(value: object) -> JsonValue:
-    """A value from the driver, for an image."""
+    """Convert a value from the driver to the JSON form that an image stores."""
     plain = _plain(value)
     return {"hex": plain.hex()} if isinstance(plain, bytes) else plain
 
 
 def bound(image: Image) -> dict[str, BindParameter[object]]:
-    """An image's values, for a statement."""
+    """Convert an image's values to bind parameters for a statement."""
     return {
         name: literal(bytes.fromhex(str(value["hex"])) if isinstance(value, dict) else value, AsStored())
         for name, value in image.items()
@@ -152,7 +152,7 @@ def bound(image: Image) -> dict[str, BindParameter[object]]:
 
 
 def _plain(value: object) -> int | float | str | bytes | None:
-    """A value that every driver accepts; dates and decimals as text."""
+    """Convert a value to a type that every driver accepts; dates and decimals become text."""
     if value is None or isinstance(value, int | float | str | bytes):
         return value
     if isinstance(value, timedelta):
@@ -164,12 +164,12 @@ def _plain(value: object) -> int | float | str | bytes | None:
 
 @dataclass(frozen=True)
 class Definition:
-    """A version of a table.
+    """A table's definition at one version of its schema.
 
     Attributes:
         parents: Its own foreign keys.
         children: The foreign keys that refer to it.
-        unique_indexes: The statements that create them.
+        unique_indexes: Its ``CREATE UNIQUE INDEX`` statements.
     """
 
     version: TableVersion

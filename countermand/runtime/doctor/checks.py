@@ -15,7 +15,7 @@ from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import PREFIX
 
 MAX_CLOCK_DIFFERENCE = timedelta(seconds=30)
-"""The janitor looks for sagas that closed since its last sweep, by this machine's clock, and allows for a minute."""
+"""The tolerated clock skew. The janitor finds recently closed sagas by this machine's clock, with a minute's margin."""
 
 LEAST_FREE_BYTES = 2**30
 
@@ -55,7 +55,7 @@ def _error(check: str, observed: str, fix: str) -> Finding:
 
 
 def from_message(check: str, message: str) -> Finding:
-    """The finding for an error message of ours, which names the problem, and after a colon how to fix it."""
+    """Turn an error message of the form ``problem: fix`` into an error finding."""
     observed, _, fix = message.partition(": ")
     return _error(check, observed, fix)
 
@@ -248,7 +248,7 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
 
 
 def _older(version: str, oldest: tuple[int, int]) -> bool:
-    """Whether a version is too old; one that is not numeric is not."""
+    """Return True if ``version`` is older than ``oldest``. A version that is not numeric counts as new enough."""
     numbers = re.match(r"(\d+)\.(\d+)", version)
     return numbers is not None and (int(numbers[1]), int(numbers[2])) < oldest
 

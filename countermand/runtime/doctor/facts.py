@@ -90,7 +90,7 @@ _NOT_SETTINGS = {
     "ALLOW_MODEL_REQUESTS": Variable(default="`1`", purpose="`0` blocks requests to real models."),
     "DEBUG": Variable(default="", purpose="`1` shows the traceback of unexpected errors."),
 }
-"""Secrets, and what is read where the settings are not available."""
+"""The variables that are not fields of ``Settings``: secrets, and values read where no settings are available."""
 
 
 def _variables() -> dict[str, Variable]:
@@ -110,7 +110,7 @@ VARIABLES = _variables()
 
 
 def unknown_variables() -> tuple[str, ...]:
-    """The variables of this process that look like settings, but are not."""
+    """Return the names of the environment variables that have Countermand's prefix, but are unknown."""
     return tuple(sorted(name for name in os.environ if name.startswith(PREFIX) and name not in VARIABLES))
 
 
@@ -173,7 +173,7 @@ class Facts(Frozen):
         payload_keys: The ids of the keys with which Temporal and Redis store payloads; the first one encrypts.
         audit_problem: Why a worker on this machine could not write the audit log; empty if it could.
         simulator_problem: Why simulated providers do not respond; empty if they do, None if there are none.
-        lost_heads: How many published heads the audit log lacks, without a declared restore.
+        lost_heads: How many published heads are missing from the audit log, unless a declared restore explains them.
         unknown_variables: Variables that look like settings, but are not.
     """
 
@@ -195,7 +195,7 @@ class Facts(Frozen):
 
 
 async def collect(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None = None) -> Facts:
-    """The facts of the configured or embedded servers, of this machine, and of a graph that workers should serve."""
+    """Gather the facts about the servers, this machine and, if given, a graph that workers should serve."""
     cipher = load_cipher(settings.state_folder)
     return Facts(
         embedded=endpoints.embedded,

@@ -163,7 +163,7 @@ def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
 
 
 def _usable(reply: SupervisorReply, settings: Settings) -> Endpoints:
-    """The endpoints, if they match the settings."""
+    """Return the reply's endpoints with configured URLs applied. Raises ``EmbeddedError`` on failure or a mismatch."""
     embedded = reply.endpoints
     if embedded is None:
         raise EmbeddedError(reply.error)

@@ -96,9 +96,9 @@ def write_private(path: Path, content: str) -> Path:
 
 
 def access_secret(folder: Path) -> str:
-    """The secret that only this user can read: the password of the embedded servers, and the key of approvals.
+    """Return the folder's secret, creating it if needed: the embedded servers' password and the approval key's seed.
 
-    Loopback addresses are open to every user of a machine.
+    Only this user can read it. The servers need it because every user of a machine can reach loopback addresses.
     """
     path = folder / "access.key"
     if not path.exists():

@@ -49,7 +49,7 @@ LOW_LATENCY = (
 """Options of Temporal's dev server without which a saga mostly waits for polling intervals."""
 
 _UI_FETCHES_NEWS = (1, 32)
-"""Programs with an older server may not know the option that prevents it."""
+"""The first server version whose program is known to accept ``--ui-disable-news-fetch``."""
 
 LOW_PRIORITY = ("nice", "-n", "10")
 """Runs the swarms' worker at low priority. docs/concepts/performance.md shows how this speeds up chats."""
@@ -222,7 +222,7 @@ class Ports(Frozen):
 
 @contextmanager
 def _bound(name: str, port: int) -> Generator[int]:
-    """Bind a port without listening, which a server with SO_REUSEADDR may still do; yields its number."""
+    """Reserve a port by binding it without listening, and yield its number. A server with SO_REUSEADDR can use it."""
     with socket.socket() as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -240,7 +240,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
     Args:
         settings: The namespace, the task queue and configured addresses.
         ports: The ports.
-        secret: The password of Valkey and the world, if they have one.
+        secret: The password of Valkey and of the simulated providers, if they have one.
     """
     user = f":{secret}@" if secret else ""
     embedded = Endpoints(
@@ -256,7 +256,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
 
 
 def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
-    """Temporal's dev server, on a database file."""
+    """Return the ``Server`` for Temporal's dev server, which keeps its state in the folder's ``temporal.db``."""
     program = find_temporal(folder)
     record_use(folder, "temporal", program)
     command = [
@@ -316,7 +316,7 @@ async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) 
 
 
 def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """Valkey without persistence: the cache can always be rebuilt from Temporal."""
+    """Return the ``Server`` for Valkey. It has no persistence, since the cache can be rebuilt from Temporal."""
     program = find_valkey()
     record_use(folder, "valkey", program)
     # In a file, because every user of the machine can read the arguments of processes.
@@ -336,7 +336,7 @@ def has_world() -> bool:
 
 
 def world(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """The simulated providers of an installed package, on a database file."""
+    """Return the ``Server`` for an installed package's simulated providers, which keep their state in ``world.db``."""
     command = [*_COUNTERMAND, "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
 
     async def healthy() -> bool:
@@ -349,7 +349,7 @@ def world(ports: Ports, folder: Path, secret: str = "") -> Server:
 
 
 def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queues = "all") -> Server:
-    """A worker for these servers. It waits until Temporal responds."""
+    """Return the ``Server`` for a worker process that connects to these endpoints."""
 
     async def healthy() -> bool:
         return READY_PREFIX in server.output()
@@ -358,7 +358,7 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
     priority = LOW_PRIORITY if queues == "swarms" else ()
     # These servers outlive the command that has started them, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
-    # It must have exited before it is killed.
+    # The worker must finish draining before ``Server.stop`` kills it.
     drain = {"drain_seconds": min(settings.drain_seconds, STOP_DEADLINE - 2)}
     passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}) | drain)
     server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)

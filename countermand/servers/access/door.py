@@ -9,12 +9,12 @@ from countermand.servers.access.users import NotSignedIn, Permission, Quotas, Us
 
 @dataclass(frozen=True)
 class Door:
-    """The users of a server.
+    """Authenticates a server's users, and checks their roles and quotas.
 
     Attributes:
-        users: Those with static tokens, by ``token_hash``.
-        quotas: How much each may ask.
-        provider: Vouches for all others.
+        users: The users with static tokens, by ``token_hash``.
+        quotas: The rate limits of the users.
+        provider: The OpenID Connect provider that authenticates all other users.
     """
 
     users: Mapping[str, User]

@@ -1,4 +1,4 @@
-"""The door of an MCP server over HTTP. Over stdio there is none: the client has started the server as its own user."""
+"""Access control for an MCP server over HTTP. Over stdio there is none, as the client itself started the server."""
 
 import logging
 from collections.abc import Mapping
@@ -36,8 +36,8 @@ def http_config(
 
     Args:
         server: The server.
-        door: Its users, who need ``INSPECT`` for every request.
-        tools: What they need in addition for each tool; one that is not listed can't be called.
+        door: Authenticates the users, who need ``INSPECT`` for every request.
+        tools: The additional permission that each tool needs. A tool that is not listed can't be called.
         tenant: The only tenant that is served; by default each user's own.
     """
     server.add_middleware(_ToolRules(tools))

@@ -68,13 +68,13 @@ class IdentityProvider:
             return self._user(await self._claims(token, self._settings.oidc_audience or self._settings.oidc_client_id))
 
     async def begin_sign_in(self, callback: str) -> tuple[str, SignIn]:
-        """Where to send a browser, and what it must present at the URL ``callback``."""
+        """Start a sign-in. Return the provider's URL for the browser, and the secrets to check at ``callback``."""
         with self._errors():
             started = await self._client.create_authorization_url(callback)
         return started["url"], SignIn.model_validate(started)
 
     async def finish_sign_in(self, callback: str, code: str, attempt: SignIn) -> User:
-        """The user who returned with an authorization code. Raises as ``verify`` does."""
+        """Exchange an authorization code for an ID token and return its user. Raises as ``verify`` does."""
         with self._errors():
             tokens = await self._client.fetch_access_token(callback, code=code, code_verifier=attempt.code_verifier)
             claims = await self._claims(tokens.get("id_token", ""), self._settings.oidc_client_id)

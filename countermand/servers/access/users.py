@@ -56,7 +56,7 @@ class NotFound(Denied):
 
 
 class Role(StrEnum):
-    """What a user is in their tenant, from the least to the most trusted."""
+    """A user's role in their tenant, ordered from the least to the most trusted."""
 
     CUSTOMER = "customer"
     VIEWER = "viewer"
@@ -128,7 +128,7 @@ class User(Frozen):
         return Permission.INSPECT in GRANTS[self.role]
 
     def scope(self, permission: Permission) -> Principal:
-        """Whose things the user may do it with: their own, or (without a ``user``) the whole tenant's.
+        """Return whose resources a permission covers: the user's own, or the whole tenant's (``user`` is None).
 
         Raises:
             Denied: The role does not have the permission.
@@ -140,11 +140,11 @@ class User(Frozen):
         return self.principal if reach is Reach.OWN else Principal(tenant=self.tenant)
 
     def check(self, permission: Permission, owner: Principal | None, subject: str) -> None:
-        """Check that the user may do it with one thing, which ``subject`` names. What has no owner is no one's.
+        """Check that the user has a permission for a resource of ``owner``. ``subject`` names it in the error.
 
         Raises:
             Denied: The role does not have the permission.
-            NotFound: The thing is beyond the user's reach.
+            NotFound: The resource has no owner, or is outside the user's scope.
         """
         scope = self.scope(permission)
         if owner is None or owner.tenant != scope.tenant or scope.user not in {None, owner.user}:
@@ -162,7 +162,7 @@ def account_of(claim: str) -> str:
 
 
 def account_named(name: str) -> str:
-    """The id of the user whom an operator names, by that id or as the provider does."""
+    """Return the account id for a name that an operator typed: either the id, or the identity provider's name."""
     return name if re.fullmatch(ID_PATTERN, name) else account_of(name)
 
 

@@ -40,7 +40,7 @@ class Message(UserText):
 
 
 class OfTurn(Frozen):
-    """One of the user's own messages."""
+    """An input that names one of the user's own messages, by its conversation and turn number."""
 
     session: Name
     turn: int = Field(strict=True, ge=1, lt=2**31)
@@ -97,7 +97,7 @@ async def say(call: Call, message: Message) -> JsonValue:
 
 
 async def preview_edit(call: Call, given: OfTurn) -> JsonValue:
-    """What editing a message would undo, in order, and what it can't. Nothing is done."""
+    """Return the effects that editing a message would undo, in order, and those that it can't. Nothing is changed."""
     editing = await _editing(call, given)
     if editing.problem:
         raise NotEditable(editing.problem)
@@ -122,7 +122,7 @@ async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Edit
 
 
 async def plan(call: Call, given: UserText) -> JsonValue:
-    """The steps that a request would run, with their prices and undos."""
+    """Preview a request: return the steps that it would run, with their prices and undos."""
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
     result = await replace(call.site.template, tenant=call.user.tenant).plan(given.text, by=call.user.name)
     return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
@@ -149,7 +149,7 @@ async def approve(call: Call, approval: Approval) -> JsonValue:
 
 
 async def resolve(call: Call, resolution: Resolution) -> JsonValue:
-    """Decide an effect that could not be undone."""
+    """Apply an operator's decision about an effect that could not be undone."""
     decision = Decision(step_no=resolution.step, choice=resolution.choice, by=call.user.name, reason=resolution.reason)
     return as_json(await decide(call.site.client, resolution.saga, decision, call.site.approver))
 
@@ -186,7 +186,7 @@ class FaultChoice(Frozen):
 
 
 def simulator_of(call: Call) -> Simulator:
-    """The simulator. All tenants share it, so it is for the operators of the default tenant. Raises ``Denied``."""
+    """Return the simulator. All tenants share it, so anyone but a default-tenant operator gets ``Denied``."""
     call.user.check(Permission.OPERATE, ANONYMOUS, "simulator")
     if call.site.simulator is None:
         raise NotFound("simulator")
@@ -201,5 +201,5 @@ async def switch_fault(call: Call, given: FaultChoice) -> JsonValue:
 
 
 async def read_simulator(simulator: Simulator, table: Table) -> None:
-    """The faults, and what the providers hold."""
+    """Publish the simulator's state: its faults, and the simulated providers' data."""
     table.put("state", as_json(await simulator.read()))

@@ -189,7 +189,7 @@ async def _follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | s
 
 
 def _rest(text: str, said: str) -> str:
-    """The part of an answer that was not streamed; a report of a rollback never is."""
+    """Return the part of an answer that was not streamed yet. A rollback report is never streamed."""
     overlap = next(length for length in range(len(text), -1, -1) if said.endswith(text[:length]))
     return ("\n\n" if said and not overlap else "") + text[overlap:]
 
@@ -225,7 +225,7 @@ def _outcome(
 
 
 def _interrupt(request: ApprovalRequest) -> Interrupt:
-    """An approval. Its id has the digest of the call, so that the answer applies to exactly this call."""
+    """Convert an approval request to an interrupt. Its id has the call's digest, so an answer fits only this call."""
     cost = f" It costs {request.cost}." if request.cost else ""
     return Interrupt(
         id=f"{request.id}@{request.digest}",

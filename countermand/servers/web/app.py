@@ -1,4 +1,4 @@
-"""The page's application: every address, with its rule."""
+"""The page's ASGI application: every route, with the permission that it needs."""
 
 import mimetypes
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""An address with its rule. A handler runs only after its user, quota, role, input and owner were checked."""
+"""HTTP endpoints with access checks. A handler runs only after the user, quota, role, input and owner were checked."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -40,11 +40,11 @@ class Unread(BaseModel):
 
 
 class Owned(Frozen, ABC):
-    """An input that names something with an owner, to which the endpoint's permission must reach."""
+    """An input that names a resource with an owner. The user needs the endpoint's permission for that resource."""
 
     @abstractmethod
     async def check(self, call: Call, permission: Permission) -> None:
-        """Raise ``Denied`` unless it does."""
+        """Raise ``Denied`` unless the user has the permission for the named resource."""
 
 
 class OfSaga(Owned):

@@ -1,4 +1,4 @@
-"""The topics that pages follow, each with its rule, as one stream of server-sent events."""
+"""The live topics that pages subscribe to, each with its permission, as one stream of server-sent events."""
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -21,10 +21,10 @@ from countermand.servers.web.sessions import SessionReader
 from countermand.servers.web.site import Call
 
 MAX_TOPICS = 8
-"""Topics that one page follows."""
+"""The maximum number of topics that one page can follow."""
 
 Opener = Callable[[Call, Permission, str], Awaitable[Source]]
-"""Takes what follows the colon in a topic's name. Raises ``Denied`` if the permission does not reach it."""
+"""Opens a topic, given the part of its name after the colon. Raises ``Denied`` if the user may not read it."""
 
 
 async def _session(call: Call, permission: Permission, name: str) -> Source:
@@ -81,7 +81,7 @@ TOPICS: Mapping[str, tuple[Permission, Opener]] = {
 
 
 async def open_topic(call: Call, name: str) -> Source:
-    """A topic, such as ``saga:order-7``. Raises ``Denied``."""
+    """Check the user's permission for a topic, such as ``saga:order-7``, and return its source. Raises ``Denied``."""
     kind, _, argument = name.partition(":")
     if kind not in TOPICS:
         raise NotFound(f"topic {name!r}")
@@ -93,7 +93,7 @@ async def stream(call: Call, _given: Unread) -> Response:
     """Follow the topics of the query until the user's token expires."""
     names = [*dict.fromkeys(call.request.query_params.getlist("topic"))][:MAX_TOPICS]
     sources = {name: await open_topic(call, name) for name in names}
-    # Counted here too, while the refusal can still be a status.
+    # Check the quota before the stream starts, while a refusal can still be sent as an HTTP status.
     with call.site.door.quotas.stream(call.user):
         return EventSourceResponse(_events(call, sources), sep="\n")
 

@@ -1,4 +1,4 @@
-"""What people look at to decide: approvals, effects that could not be undone, and what is wrong with the servers."""
+"""Readers of live topics: pending approvals, effects that could not be undone, conversations, and server health."""
 
 from datetime import timedelta
 
@@ -26,7 +26,7 @@ _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
 async def health(client: Client, _scope: Principal, table: Table) -> None:
-    """What makes the lists incomplete or late, for all tenants alike. It names no saga."""
+    """Publish the problems that can make the lists incomplete or late. All tenants see them, so they name no saga."""
     problems: list[JsonValue] = []
     if (await janitor_health(client)).problem:
         problems.append("The janitor reports a problem, so lost sagas may not be recovered")
@@ -36,7 +36,7 @@ async def health(client: Client, _scope: Principal, table: Table) -> None:
 
 
 async def approvals(client: Client, scope: Principal, table: Table) -> None:
-    """The calls that wait for a person: who asks, and what for."""
+    """Publish the calls that wait for approval, each with its requester and the results that explain its ids."""
 
     async def describe(request: ApprovalRequest) -> JsonValue:
         saga_id = request.id.rpartition(":")[0]
@@ -48,7 +48,7 @@ async def approvals(client: Client, scope: Principal, table: Table) -> None:
 
 
 async def residuals(client: Client, scope: Principal, table: Table) -> None:
-    """The sagas with effects that could not be undone, and the decisions on them so far."""
+    """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
     held = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
     names = [execution.id async for execution in client.list_workflows(held, limit=MAX_LISTED)]
     # All at once: those without a worker would delay the others.
@@ -62,7 +62,7 @@ async def residuals(client: Client, scope: Principal, table: Table) -> None:
 
 
 async def conversations(client: Client, scope: Principal, table: Table) -> None:
-    """The newest conversations, each with its first message."""
+    """Publish the newest conversations, each with its first message."""
     query = f"WorkflowType = 'ChatSession' AND {owner_query(scope)}"
     started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}
 

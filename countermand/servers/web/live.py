@@ -64,7 +64,7 @@ Reader = Callable[[Table], Awaitable[None]]
 
 
 def repeated(read: Reader) -> Reader:
-    """A reader that reads a list again and again, and less often if that takes long."""
+    """Wrap a reader so that it polls: every ``INTERVAL`` seconds, or less often if a read takes long."""
 
     async def repeat(table: Table) -> None:
         loop = asyncio.get_running_loop()
@@ -99,7 +99,7 @@ async def _keep_reading(read: Reader, table: Table) -> None:
 
 
 class Source(NamedTuple):
-    """What a user may follow. Those with the same ``key`` share a reader, so it must say whose data it is."""
+    """A topic's reader and its key. Subscribers with the same ``key`` share a reader, so it must include the owner."""
 
     key: str
     read: Reader

@@ -36,12 +36,12 @@ async def follow(client: Client, scope: Principal, given: Search, table: Table, 
 
 
 async def overview(client: Client, scope: Principal, table: Table) -> None:
-    """The numbers for the tiles and the charts."""
+    """Publish the numbers for the overview's tiles and charts."""
     table.put("overview", as_json(await read_overview(client, scope)))
 
 
 async def _page(client: Client, scope: Principal, given: Search, *, with_errors: bool) -> JsonValue:
-    """``next`` has the parameters of the following page, if there is one."""
+    """Return one page of ``sagas``, and in ``next`` the query parameters of the following page, if there is one."""
     changes = {"limit": given.limit + 1, "user": account_named(given.user) if given.user else None}
     lines = await search_sagas(client, scope, given.model_copy(update=changes))
     if not with_errors:
@@ -91,7 +91,7 @@ def _check(leaf: Leaf, ring: Keyring) -> _ReceiptView:
 
 
 def _of_tenant(views: list[_ReceiptView], tenant: str) -> Iterator[_ReceiptView]:
-    """Another tenant may have used the saga's id before. A receipt without a verdict continues the one before it."""
+    """Yield only the tenant's receipts, as ids can be reused. One without a verdict has the previous one's tenant."""
     owner = tenant
     for view in views:
         owner = next((entry.principal.tenant for entry in view.entries if isinstance(entry, VerdictEntry)), owner)

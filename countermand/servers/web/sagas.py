@@ -1,4 +1,4 @@
-"""Follows one saga: from its history, which is the ledger, so that a page needs no worker and no Redis to catch up."""
+"""Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
@@ -86,7 +86,7 @@ async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
 
 
 async def read_view(client: Client, saga_id: str) -> SagaView:
-    """A saga as all its workflows record it: with its recovery, its revocation and the decisions on its residuals.
+    """Build a saga's view from all its workflows: its own, its recovery, its revocation and its residuals.
 
     Raises:
         SagaNotFound: No saga has this id.
@@ -129,7 +129,7 @@ def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
 
 
 async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEvent]) -> SagaView:
-    """A turn's message and answer, with its saga as that is now."""
+    """Build a relayed turn's view: the turn's message and answer, with the current state of its saga."""
     said = await decode(client.data_converter, events[0].workflow_execution_started_event_attributes.input, Said)
     saga_id, turn = said.relay.saga if said.relay else "", await _view(client, turn_id, events)
     lost = events[-1].event_type in {
@@ -167,7 +167,7 @@ async def _recorded_view(client: Client, saga_id: str) -> SagaView:
 
 
 async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) -> SagaView:
-    """A saga as its own workflow records it."""
+    """Build a saga's view from its own workflow alone, without later recoveries or revocations."""
     start, last = events[0], events[-1]
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
     is_turn = start.workflow_execution_started_event_attributes.workflow_type.name in _TURNS

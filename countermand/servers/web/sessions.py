@@ -39,7 +39,7 @@ _UNSETTLED = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
 _UNSETTLED_INTERVAL = 2.0
 
 _LONGEST_NAME = 39
-"""What the owner's digest leaves of an id's 64 characters; enough for a UUID."""
+"""The longest conversation name that fits in a 64-character id with the owner's digest; enough for a UUID."""
 
 
 class _Start(BaseModel):
@@ -121,7 +121,7 @@ class SessionReader:
         await asyncio.gather(*map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED else [])]))
 
     async def _until_settled(self, turn: int) -> None:
-        """Show a saga after its turn has ended, for as long as it waits for a message or rolls back."""
+        """Keep publishing a finished turn's saga while it is open, rolls back or needs attention."""
         while True:
             with suppress(RPCError):
                 view = await read_view(self.client, self._saga_id(turn))
@@ -131,7 +131,7 @@ class SessionReader:
             await asyncio.sleep(_UNSETTLED_INTERVAL)
 
     async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
-        """Show a turn's saga until it has ended; returns its state, and whether it was running before."""
+        """Publish a turn's saga until it has ended. Return its state, and whether it was seen running."""
         seen_running = False
         while True:
             state: SagaState | None = None
@@ -209,7 +209,7 @@ def name_of(session: str, user: User) -> str:
 
 
 async def chat_of(call: Call, name: str) -> Chat:
-    """A user's own conversation, to write in; this counts as a message.
+    """Return the ``Chat`` for one of the user's own conversations, and charge one message to the user's quota.
 
     Raises:
         Denied: The conversation is another user's, or the user has sent too many messages.

@@ -1,4 +1,4 @@
-"""Signing browsers in. A cookie has their static token, or a session that this server signed after OpenID Connect."""
+"""Browser sign-in. The cookie holds a static token, or a session that this server signed after OpenID Connect."""
 
 import hmac
 import re
@@ -24,7 +24,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 CALLBACK = "/auth/callback"
 SESSION_SECONDS = 8 * 3600
-"""Until then, a change of the user's role at the provider has no effect on the page."""
+"""How long a sign-in lasts. Until it ends, a change of the user's role at the provider has no effect on the page."""
 
 _SIGN_IN_SECONDS = 600
 _SESSION, _SIGN_IN = "countermand", "countermand_sign_in"
@@ -38,7 +38,7 @@ HEADERS = {
     "referrer-policy": "no-referrer",
     "x-content-type-options": "nosniff",
 }
-"""Sent with every response. No text can become a script: not from a model, a provider or a user."""
+"""Security headers for every response. They keep text from a model, a provider or a user from running as a script."""
 
 
 async def user_of(site: Site, request: Request) -> User:
@@ -119,7 +119,7 @@ def _with_cookie(response: Response, site: Site, request: Request, name: str, va
 
 
 def _key(site: Site, model: type[BaseModel]) -> OctKey:
-    """A key for each kind of cookie, so that none passes as another."""
+    """Derive the signing key for one kind of cookie, so that no cookie is valid as another kind."""
     return OctKey.import_key(hmac.digest(site.secret.encode(), f"cookie {model.__name__}".encode(), "sha256"))
 
 

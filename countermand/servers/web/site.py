@@ -17,12 +17,12 @@ from countermand.servers.web.live import Topics
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """The page, and where it finds what it shows.
+    """The web server's configuration, and its connections to the data that the page shows.
 
     Attributes:
-        template: A conversation with the team, model and options of all that the page starts.
+        template: The ``Chat`` whose team, model and options are used for everything that the page starts.
         feed: The sessions' feed.
-        door: The users.
+        door: Authenticates users and enforces their quotas.
         secret: Signs the cookies.
         callback_secret: Verifies callback URLs.
         hosts: The names and addresses under which the page is served.
@@ -32,7 +32,7 @@ class Site:
         approver: Signs the decisions on approvals and residuals, where sagas require it.
         temporal_ui: The URL of the namespace in Temporal's web UI, if known.
         simulator: The team's providers, if they are simulated.
-        topics: What pages follow now.
+        topics: The live topics that open pages are subscribed to.
     """
 
     template: Chat

@@ -26,7 +26,7 @@ RATE_WINDOW = 30.0
 
 
 async def listed(client: Client, scope: Principal, table: Table) -> None:
-    """The newest swarms with their status."""
+    """Publish the newest swarms with their status."""
     query = f"WorkflowType = 'Swarm' AND {owner_query(scope)}"
     newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]
     running = {
@@ -49,7 +49,7 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 
 
 async def follow_batch(client: Client, batch: str, table: Table) -> None:
-    """One swarm: ``status``, ``line/<place>`` for every line that has ended, and ``failures`` at the end."""
+    """Keep publishing a swarm's ``status``, a ``line/<place>`` for each ended line, and ``failures`` at the end."""
     while True:
         await _follow(client, batch, table)
         # It has ended or paused; an operator may resume it.

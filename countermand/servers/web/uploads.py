@@ -36,7 +36,7 @@ class Upload(Frozen):
 
 
 async def check(call: Call, upload: Upload) -> JsonValue:
-    """What the file would run, and what is wrong with it. Nothing is started."""
+    """Validate a batch file and return a preview of its lines and problems. Nothing is started."""
     batch = await _read(call, upload)
     batch_id = await _batch_id(call, upload, batch)
     return {
@@ -75,10 +75,10 @@ async def start(call: Call, upload: Upload) -> JsonValue:
 
 
 async def check_policy(call: Call, batch_id: str) -> None:
-    """A batch keeps the policy that it began with, so continuing it could escape a stricter one.
+    """Check that an existing batch began under the server's policy; continuing it could bypass a stricter one.
 
     Raises:
-        SwarmConflict: That is not the server's policy.
+        SwarmConflict: The batch began under another policy.
     """
     began = await read_start_state(call.site.client, batch_id)
     if began is not None and began.team.policy != call.site.template.team.policy:

@@ -110,7 +110,7 @@ class SagaView(Frozen):
     usage: Usage | None = None
 
     def shown(self, *, with_errors: bool) -> JsonObject:
-        """The view in JSON's types, for staff or, without the text of any exception, for a customer."""
+        """Return the view as JSON values. Without ``with_errors``, as for customers, exception texts are removed."""
         if with_errors:
             return as_json(self)
         plain = {
@@ -124,7 +124,7 @@ class SagaView(Frozen):
 def step_views(
     tools: Toolset, recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
 ) -> tuple[StepView, ...]:
-    """The steps of a saga: from its histories, and from its own report, which also knows what is about to happen."""
+    """Build the step views from a saga's histories and its report, which adds waiting approvals and lock waits."""
     by_no = {step.no: step for step in recorded}
     reported = {step.no: step for step in report.steps} if report else {}
     waiting = {request.id: request for request in report.approvals} if report else {}
@@ -210,7 +210,7 @@ def without_secrets(value: JsonObject) -> JsonObject:
 
 
 async def subjects_of(client: Client, saga_id: str, args: JsonObject) -> tuple[Subject, ...]:
-    """The results that introduced a call's ids, and the ids of their own calls in turn; oldest first.
+    """Return the earlier tool results that introduced the ids in ``args``, following ids transitively; oldest first.
 
     They come from tools, never from a model, which could describe one purchase and make another.
     """
@@ -248,7 +248,7 @@ async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[Recor
 
 
 def as_elements(text: str) -> list[JsonValue]:
-    """Texts, and elements as ``[tag, attributes, *children]``. What is too long or too deeply nested stays text."""
+    """Parse Markdown into strings and ``[tag, attributes, *children]`` lists. Too long or deep input stays text."""
     tokens = _PARSER.parse(text) if len(text) <= _MAX_CHARACTERS else None
     if tokens is None or any(inline.level > _MAX_DEPTH for token in tokens for inline in token.children or ()):
         return [text]

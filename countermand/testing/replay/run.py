@@ -164,7 +164,7 @@ def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:
 
 
 def _compare(recorded: list[RecordedStep], current: list[RecordedStep]) -> list[str]:
-    """How the steps differ. Ids that a result generated again are matched with the recorded ones from then on."""
+    """Return one line for each difference between the steps. Newly generated ids count as equal to recorded ones."""
     replacements = Replacements()
     changes: list[str] = []
     for old, new in zip_longest(recorded, current):
@@ -240,7 +240,7 @@ async def read_recording(history: WorkflowHistory) -> Recording:
 
 
 async def _read_team(history: WorkflowHistory) -> Recording:
-    """What a team did in the saga's first turn. Later messages of its user are not sent again."""
+    """Read a team's calls, results and output in the saga's first turn. Later turns are not replayed."""
     recording, runs, updates = Recording(), set[int](), dict[int, int]()
     for event in history.events:
         sent = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
@@ -353,7 +353,7 @@ async def _play_team(recording: Recording, run: RunInput) -> RunOutput:
 
 
 def _outcomes(results: Results) -> object:
-    """What identifies the model's next request; generated ids don't."""
+    """Return the next agent and each result's tool and status, to compare two runs regardless of generated ids."""
     return results.agent, [(message.name, getattr(message, "status", None)) for message in results.messages]
 
 

@@ -47,7 +47,7 @@ _THROTTLED = frozenset(
 ValueT = TypeVar("ValueT")
 
 SETTLES_WITHIN = timedelta(minutes=30)
-"""The deadline of what is pending at AWS; most changes take a minute or two."""
+"""How long to wait for a pending change at AWS; most take a minute or two."""
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 
@@ -89,7 +89,7 @@ _account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=A
 
 
 def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function; it is called for each request."""
+    """Return a context manager in which each request gets its AWS account by calling ``account``."""
     return bound(_account, account)
 
 

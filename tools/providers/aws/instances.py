@@ -92,7 +92,7 @@ class Reservation(Response):
 
 
 class Reservations(Response):
-    """Launches."""
+    """EC2's response to ``describe_instances``: one reservation for each launch."""
 
     reservations: tuple[Reservation, ...] = ()
 
@@ -169,7 +169,7 @@ async def _launched(step: StepContext) -> list[Instance]:
 
 
 def _not_visible(refused: Refused) -> ToolRefused | ToolUnavailable:
-    """An instance that was launched but is not found may only not be visible yet."""
+    """Convert a "not found" refusal to a retryable error, since a new instance may not be visible yet."""
     if refused.code == "InvalidInstanceID.NotFound":
         return ToolUnavailable(str(refused), retry_after=TERMINATION_DELAY)
     return refused

@@ -178,7 +178,7 @@ async def list_load_balancers() -> list[ListedEffect]:
 
 
 async def _by_step(arns: list[str]) -> dict[str, str]:
-    """The resources that steps created, by the step's key."""
+    """Map step keys to ARNs, for those of the given resources that are tagged with a step's key."""
     by_step: dict[str, str] = {}
     for start in range(0, len(arns), _TAGS_PER_CALL):
         some = arns[start : start + _TAGS_PER_CALL]
@@ -213,7 +213,7 @@ async def _group(step: StepContext) -> Group | None:
 
 
 def _name(step: StepContext) -> str:
-    """A name: at most 32 letters, digits and hyphens."""
+    """Derive a resource name from the step's key. AWS allows at most 32 letters, digits and hyphens."""
     return f"cm-{hashlib.sha256(step.step_key.encode()).hexdigest()[:28]}"
 
 

@@ -80,7 +80,7 @@ async def current_records(hostname: str) -> Records:
 
 
 async def replace(step: StepContext, route: RouteHostName) -> Routed | Pending:
-    """Lead a host name to load balancers, if it has the expected records; pending until all servers have it."""
+    """Point a host name at load balancers, if it has the expected records; pending until the change has propagated."""
     own = [(f"{route.hostname}.", "A"), (f"{_OWNER}{route.hostname}.", "TXT")]
     for record in route.replaces:
         if (record.get("Name"), record.get("Type")) not in own:
@@ -100,7 +100,7 @@ async def replace(step: StepContext, route: RouteHostName) -> Routed | Pending:
 
 
 async def find_replacement(step: StepContext, route: RouteHostName) -> Routed | Pending | None:
-    """A step's route, if the host name has its records."""
+    """Probe a step: return its result (or ``Pending``) if the host name has the step's records, and otherwise None."""
     if not _same(await current_records(route.hostname), _records(step, route)):
         return None
     return await _spread(step.reference, route) if step.reference else Routed(hostname=route.hostname)
@@ -162,7 +162,7 @@ def _changes(action: Literal["CREATE", "DELETE"], records: Iterable[JsonObject])
 
 
 async def _current(zone_id: str, hostname: str) -> Records:
-    """The address records of a host name, then the one that names their step."""
+    """Return a host name's A records, followed by the TXT record that names the step which created them."""
     records: list[JsonObject] = []
     for name, kind in ((f"{hostname}.", "A"), (f"{_OWNER}{hostname}.", "TXT")):
         listed = await call(
@@ -195,7 +195,7 @@ async def _zone_of(hostname: str) -> str:
 
 
 def _records(step: StepContext, route: RouteHostName) -> Records:
-    """A step's records: an alias for each load balancer, which share the queries if there are several."""
+    """Build a step's records: an alias for each load balancer, equally weighted, and a TXT record with its key."""
     aliases: list[JsonObject] = []
     for target in sorted(route.targets, key=lambda target: target.address):
         alias: JsonObject = {

@@ -20,7 +20,7 @@ from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostNa
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
 CREATE_TIMEOUT = timedelta(seconds=15)
-"""Start-to-close of the calls that create something: the undo of an unknown one waits for this time."""
+"""The timeout of calls that create something. If the outcome of one is unknown, its undo waits this long."""
 
 
 class LaunchInstances(Frozen):

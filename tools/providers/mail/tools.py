@@ -77,7 +77,7 @@ _account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account
 
 
 def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function instead of the environment; it is called for each message."""
+    """Return a context manager in which each message gets its account from ``account()``, not the environment."""
     return bound(_account, account)
 
 

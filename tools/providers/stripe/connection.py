@@ -52,7 +52,7 @@ Send = Callable[[str], Awaitable[ResponseT]]
 """Sends a request with the given idempotency key."""
 
 TOMBSTONE = "countermand_tombstone"
-"""The metadata of a payment intent that only occupies a key."""
+"""The metadata field that marks a payment intent which was created only to use up an idempotency key."""
 
 _KEYS = 5
 
@@ -103,7 +103,7 @@ _account: ContextVar[Callable[[], StripeAccount]] = ContextVar("account", defaul
 
 
 def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function instead of the environment; it is called for each request."""
+    """Return a context manager in which each request gets its account from ``account()``, not the environment."""
     return bound(_account, account)
 
 
@@ -126,7 +126,7 @@ def client() -> stripe.StripeClient:
 
 @lru_cache(maxsize=8)
 def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> stripe.StripeClient:
-    """One for each event loop, to which its connections belong."""
+    """Create a client. It is cached per event loop, because its connections belong to that loop."""
     return stripe.StripeClient(
         api_key,
         base_addresses={"api": api_base},
@@ -137,7 +137,7 @@ def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> st
 
 
 async def answered(response: Awaitable[ResponseT]) -> ResponseT:
-    """Stripe's response, or its error as one of a tool's."""
+    """Await a Stripe request, and convert its errors to ``ToolRefused`` or ``ToolUnavailable``."""
     try:
         return await response
     except stripe.AuthenticationError:
@@ -179,7 +179,7 @@ def _text(error: stripe.StripeError) -> str:
 
 
 def to_stripe(money: Money) -> int:
-    """An amount as Stripe expects it.
+    """Convert an amount to Stripe's minor units.
 
     Raises:
         ToolRefused: Stripe can't charge this exact amount.
@@ -191,7 +191,7 @@ def to_stripe(money: Money) -> int:
 
 
 def from_stripe(amount: int, currency: str) -> Money:
-    """An amount that Stripe returned."""
+    """Convert an amount in Stripe's minor units to ``Money``."""
     return Money(amount=int(amount / _FACTORS.get(currency, Fraction(1))), currency=currency)
 
 

@@ -87,7 +87,7 @@ async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
-    """A step's hold, unless it is released, refunded, or captured by a step of the same saga, which answers for it."""
+    """Probe a step's hold. Return None if it is missing, refunded, or captured by a step of the same saga."""
     intent = await _find(call)
     if intent is None or (metadata_of(intent, CAPTURE_KEY) or "").startswith(f"{call.saga_id}:{call.execution}:"):
         return None
@@ -107,7 +107,7 @@ async def release(call: StepContext, charge: Charge | None, result: CardPayment 
     if intent.status == "canceled":
         # By an earlier attempt, or by Stripe when the hold expired.
         return Undone(effective=intent.cancellation_reason == _ABANDONED)
-    # Stripe would repeat the refusal of a cancel that the end of the challenge has overtaken.
+    # Use a separate key during a challenge: if the challenge ends first, Stripe replays this cancel's refusal.
     key = f"{call.key}:challenge" if intent.status == "requires_action" else call.key
     try:
         await send_once(key, lambda key: _cancel(intent.id, key), lambda: _canceled(intent.id))
@@ -133,7 +133,7 @@ async def capture(call: StepContext, payment_id: str, amount: Money | None) -> C
 
 
 async def find_capture(call: StepContext, payment_id: str) -> CardPayment | Pending | Failed | None:
-    """A step's capture, unless it is refunded."""
+    """Probe a step's capture. Return None if it is missing or fully refunded."""
     intent = await (_read(payment_id) if call.reference else _captured(call, payment_id))
     if intent is None or _is_refunded(intent):
         return None
@@ -156,7 +156,7 @@ async def refund(
 
 
 async def _pay_back(call: StepContext, intent: PaymentIntent) -> Undone | Pending:
-    """A payment that is processing can be neither canceled nor refunded yet."""
+    """Refund a payment, or return ``Pending`` while it is processing and can be neither canceled nor refunded."""
     return _processing(intent) if intent.status == "processing" else await refund_once(call, intent.id)
 
 
@@ -228,7 +228,7 @@ async def _find(call: StepContext) -> PaymentIntent | None:
 
 
 async def _still_in_effect(intent: PaymentIntent) -> PaymentIntent:
-    """Check a response that may be a stored one: the step may have been undone since.
+    """Return the payment, read again if Stripe replayed a stored response: the step may have been undone since.
 
     Raises:
         ToolRefused: It was undone.
@@ -352,7 +352,7 @@ def _is_of_another_step(refund: Refund, call: StepContext) -> bool:
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:
-    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded."""
+    """List a tool's holds. One that was captured is listed as ``PASSED_ON`` until it is fully refunded."""
     return [
         _effect(intent, KEY, intent.amount, captured=intent.status == "succeeded")
         async for intent, left in _payments(KEY)
@@ -361,12 +361,12 @@ async def list_holds(tool: str) -> list[ListedEffect]:
 
 
 async def list_captures() -> list[ListedEffect]:
-    """The payments that steps captured, with what was not refunded."""
+    """List the payments that steps captured, each with the amount that has not been refunded."""
     return [_effect(intent, CAPTURE_KEY, left) async for intent, left in _payments(CAPTURE_KEY) if left]
 
 
 async def _payments(key: str) -> AsyncIterator[tuple[PaymentIntent, int]]:
-    """The payments of steps, and the amounts that the customers have paid."""
+    """Yield each payment that has the metadata field ``key``, with its captured amount minus refunds."""
     async for intent in _recent_or_not_refunded():
         if metadata_of(intent, key):
             charge = intent.latest_charge

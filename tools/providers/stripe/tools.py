@@ -133,7 +133,7 @@ class _Event(BaseModel):
 
 
 async def completions_in(payload: bytes, signature: str) -> list[Completion]:
-    """What an event means for steps; nothing if its object is not a step's.
+    """Verify a Stripe webhook, and return the completions for its steps; empty if no step made the event's object.
 
     Args:
         payload: The request's body, unchanged.

@@ -12,7 +12,7 @@ from pydantic_core import to_json
 from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, create_engine
 
 CATALOG = "the catalog"
-"""A stray write to the database's own tables."""
+"""The name under which ``stray_writes`` reports a write to the database's system tables."""
 
 PASSIVE = frozenset({"NO ACTION", "RESTRICT"})
 """The actions of a foreign key that change no row."""
@@ -71,7 +71,7 @@ class Dialect(ABC):
     """One transaction's view of its database.
 
     Attributes:
-        accounted: How many row writes are accounted for since ``watch``, by table.
+        accounted: The number of row writes since ``watch`` that were captured or made by an undo, by table.
     """
 
     names_violations: ClassVar[bool] = True
@@ -111,7 +111,7 @@ class Dialect(ABC):
         return ()
 
     def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:
-        """A column in a form that survives a round trip."""
+        """Return an expression that reads a column so that its value can be written back without loss."""
         return column
 
     def defer_constraints(self) -> None:  # noqa: B027 - only PostgreSQL has anything to do
@@ -122,7 +122,7 @@ class Dialect(ABC):
         self.connection.execute(table.insert().values(dict(values)))
 
     def quoted(self, name: str) -> str:
-        """``table`` or ``schema.table`` for a statement."""
+        """Quote ``table`` or ``schema.table`` for use in a SQL statement."""
         return ".".join(map(self.connection.dialect.identifier_preparer.quote, name.split(".")))
 
 
