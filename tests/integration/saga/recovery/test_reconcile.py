@@ -1,7 +1,7 @@
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
-from countermand import Plan, PlannedStep, SagaState
+from countermand import Countermand, Frozen, Money, Monitoring, Plan, PlannedStep, SagaState, StepContext, irreversible
 from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
@@ -11,7 +11,9 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import UndoSaga, revoke
+from countermand.testing import isolated
 from countermand.testing.servers import until
+from countermand.tools import ListedEffect
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
@@ -166,6 +168,28 @@ async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:
     assert [(one.kind, one.key, one.amount) for one in found] == [
         (FindingKind.AMOUNT_DIFFERS, await key_of(isolated_env, good, CAPTURE), payment.amount - 1)
     ]
+
+
+async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
+    listed: list[ListedEffect] = []
+
+    class Tip(Frozen):
+        given: Money
+
+    async def list_tips() -> list[ListedEffect]:
+        return listed
+
+    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips))
+    async def give_tip(call: StepContext, args: Tip) -> Tip:
+        listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * args.given.amount, currency="eur"))
+        return args
+
+    step = PlannedStep(tool="give_tip", args={"given": {"amount": 100, "currency": "eur"}})
+    with isolated(Countermand(give_tip, name="tips")) as sagas:
+        await sagas.arun_plan(Plan(steps=(step,)))
+        compared = await reconcile(await sagas.client())
+
+    assert [(one.kind, one.amount) for one in compared.findings] == [(FindingKind.AMOUNT_DIFFERS, 200)]
 
 
 async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again(isolated_env: DemoEnv) -> None:
