@@ -135,13 +135,6 @@ for _place, _help in (
         """,
     ),
     (
-        "replay:replay",
-        """Record a saga as a test, or as a bundle that the current workflow code must replay.
-
-        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
-        """,
-    ),
-    (
         "check:check",
         """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
 
@@ -192,6 +185,38 @@ for _place, _help in (
 ):
     _name = _place.partition(":")[2].replace("_", "-")
     app.command(f"countermand.cli.commands.{_place}", name=_name, help=_help, group=_GROUPS[_name])
+# Defined here, because an installed package may add a subcommand, which would otherwise import the others.
+_replay = App(
+    name="replay",
+    help="""Record a saga as a test, or as a bundle that the current workflow code must replay.
+
+    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
+    """,
+    group=_GROUPS["replay"],
+)
+app.command(_replay)
+for _name, _help in (
+    (
+        "record",
+        """Record a saga as a bundle of its histories; or with --pytest, as a test of the graph that ran it.
+
+        A test needs COUNTERMAND_RECORD_RUNS=1 where the graph ran. A bundle contains the conversation and all
+        arguments in plain text: read it before you share it.
+
+        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
+        """,
+    ),
+    (
+        "check",
+        """Replay bundles with the current code; exits with 1 if it behaves differently.
+
+        Compares the order, arguments and results of all activities and child workflows, including compensations.
+
+        Example: countermand replay check bundles/*.json
+        """,
+    ),
+):
+    _replay.command(f"countermand.cli.commands.replay:{_name}", name=_name, help=_help)
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
 

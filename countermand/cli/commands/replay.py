@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.team.packs import load_tools
@@ -21,13 +21,10 @@ from countermand.testing.replay import bundle as bundles
 from countermand.testing.replay.check import ADVICE
 from countermand.testing.replay.check import check as check_bundle
 
-replay = App(name="replay")
-
 Workflows = Annotated[list[str] | None, Parameter(help="Your own workflow, as package.module:Class; can be repeated.")]
 Paths = Annotated[list[Path], Parameter(help="Bundles from 'countermand replay record'.")]
 
 
-@replay.command
 async def record(
     saga_id: SagaId,
     /,
@@ -40,13 +37,7 @@ async def record(
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
-    """Record a saga as a bundle of its histories; or with --pytest, as a test of the graph that ran it.
-
-    A test needs COUNTERMAND_RECORD_RUNS=1 where the graph ran. A bundle contains the conversation and all
-    arguments in plain text: read it before you share it.
-
-    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
-    """
+    """Record a bundle or a test, and return the exit code."""
     name = f"test_{re.sub(r'[^A-Za-z0-9]', '_', saga_id)}.py" if pytest else f"{saga_id.replace('/', '-')}.json"
     path = output or Path(name)
     if not path.parent.is_dir():
@@ -97,7 +88,6 @@ async def _write_test(saga_id: str, graph: str | None, test: Path, *, json_outpu
     return COMMITTED
 
 
-@replay.command
 async def check(
     paths: Paths,
     /,
@@ -105,12 +95,7 @@ async def check(
     workflow: Workflows = None,
     json_output: Json = False,
 ) -> int:
-    """Replay bundles with the current code; exits with 1 if it behaves differently.
-
-    Compares the order, arguments and results of all activities and child workflows, including compensations.
-
-    Example: countermand replay check bundles/*.json
-    """
+    """Check the bundles, and return the exit code."""
     tools = load_tools(Settings().tools)
     workflows = [_workflow_named(name) for name in workflow or []]
     results = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
