@@ -107,13 +107,13 @@ class Entry(BaseModel):
         Raises:
             CountermandError: The call has a result or a request for approval, and that was for another state.
         """
-        changed = sorted(name for name, value in state.items() if self.state.get(name, value) != value)
+        changed = sorted(name for name, value in state.items() if self.state.get(name) != value)
         if changed and (self.done or self.questions):
             raise CountermandError(
                 f"{self.tool} was called before with the same arguments, but another {changed[0]!r} in the graph's "
                 "state: pass that value as an argument, or send new input"
             )
-        self.state = state
+        self.state = self.state | state
 
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""

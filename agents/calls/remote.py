@@ -179,11 +179,7 @@ class RemoteSaga:
 
     async def progress(self) -> Progress | None:
         """Query the saga's progress without taking it over. Returns None if the saga does not exist."""
-        progress = await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
-        if progress is None:
-            # A later call may start the saga, and has to do so with the policy and principal that it has by then.
-            self._driven = None
-        return progress
+        return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
 
     async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
         """Wait for the end of a saga that another run drives.
@@ -313,6 +309,8 @@ class RemoteSaga:
         driven = self._driven = self._driven or DrivenTransaction(
             client, self.id, start, task_queue=self._engine.task_queue
         )
+        # A query may have come before the saga's policy and principal were known.
+        driven.start = start
         request, silent = asyncio.ensure_future(send(driven)), 0
         try:
             while not (await asyncio.wait([request], timeout=_CHECK_EVERY))[0]:

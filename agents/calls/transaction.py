@@ -25,6 +25,7 @@ from countermand.saga.driven.messages import OpenTransaction, Pause
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
+    PolicyRefused,
     SagaRolledBack,
     TemporalUnreachable,
     ToolDeclarationError,
@@ -38,7 +39,7 @@ from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.limits import Carried, SessionState
+from countermand.saga.policy.limits import Carried, SessionState, check_complete
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
 from countermand.tools.langchain import catalog
@@ -160,6 +161,8 @@ class Transaction:
     """The client's side of one saga. Its workflow starts with the first effect, or at once with an idempotency key.
 
     Attributes:
+        earlier: What its thread has spent and read before.
+        carried: What counts of the saga whose run it finishes, if that has stopped after its pivot.
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
         threads: The threads that it has run on.
         remains: What those threads must not do again.
@@ -178,7 +181,7 @@ class Transaction:
         self._lease, self._resume_within = lease, resume_within
         self.state: Running | Finished = Running()
         self.remote = self.saga(f"run-{uuid.uuid4().hex}")
-        self.earlier = SessionState()
+        self.earlier, self.carried = SessionState(), Carried()
         self.unfinished: set[object] = set()
         self.threads: dict[object, Reader] = {}
         self.remains, self.decisions = Remains(), Decisions(engine)
@@ -305,21 +308,12 @@ class Transaction:
                 policy=policy,
                 principal=principal,
                 earlier=self.earlier,
-                carried=self._carried(),
+                carried=self.carried,
                 dry_run=self.options.dry_run,
             )
         self.check_principal(principal)
         self._principal = principal
         return principal
-
-    def _carried(self) -> Carried:
-        """Return what the saga did that this one ``finishes``; nothing if there is none."""
-        if not (stopped := self.memo.finishes):
-            return Carried()
-        return Carried(
-            tools=tuple(entry.tool for entry in self.memo.effects() if entry.committed_in),
-            spent=tuple(expense for expense in self.earlier.spent if expense.key.startswith(f"{stopped}:")),
-        )
 
     def continue_for(self, principal: Principal) -> None:
         """Adopt the principal of a saga that is taken over. The transaction fails if it was given another one."""
@@ -478,4 +472,12 @@ class Transaction:
         if self.options.on_refusal != "continue" and (refused := memo.refused()):
             kind = CauseKind.REFUSED if memo.effects() else CauseKind.NO_EFFECT
             return Cause(kind=kind, message=memo.why_unsettled(refused[0]))
+        return None if self.remote.started else self._why_incomplete()
+
+    def _why_incomplete(self) -> Cause | None:
+        """Apply ``all_or_none`` to the first part of a run whose rest has no step, and so no workflow that would."""
+        try:
+            check_complete(self.options.policy or Policy(), self.carried.tools)
+        except PolicyRefused as refusal:
+            return Cause(kind=CauseKind.POLICY, message=str(refusal))
         return None

@@ -34,11 +34,11 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import Expense, SessionState
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
 
-_LARGEST_PAGE = 128
+_FIRST_PAGE, _LARGEST_PAGE = 16, 128
 """Of checkpoints. Each is read with its whole state."""
 
 _Lost = Literal["none", "some", "all"]
@@ -94,6 +94,20 @@ async def branches(
                 known_until = None
     found.others = {saga_id: last for saga_id, last in found.others.items() if saga_id not in merged}
     return found
+
+
+async def spent_on(
+    thread: Thread, transaction: Transaction, caller: Caller, *, since: str, until: str | None = None
+) -> dict[str, tuple[Expense, ...]]:
+    """By saga, the spending of the runs that have written to any branch of a thread between two checkpoints."""
+    sagas: dict[str, None] = {}
+    async with aclosing(_newest_first(thread, caller, _FIRST_PAGE)) as checkpoints:
+        async for saved in checkpoints:
+            if (id_ := saved.checkpoint["id"]) <= since:
+                break
+            if (stamp := stamp_of(saved)) and id_ <= (until or id_):
+                sagas[stamp.saga] = None
+    return {id_: progress.spent for id_ in sagas if (progress := await transaction.saga(id_).progress())}
 
 
 async def _newest_first(thread: Thread, caller: Caller, expected: int) -> AsyncGenerator[CheckpointTuple]:

@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Awaitable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
@@ -28,7 +29,7 @@ from countermand.agents.calls.langgraph_internals import (
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Check, Finished, Transaction, TransactionOptions, logger
-from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches
+from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spent_on
 from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
 from countermand.agents.graphs.model_calls import model_handlers
@@ -46,12 +47,13 @@ from countermand.agents.graphs.threads import (
     settle,
 )
 from countermand.saga.driven.messages import Pause
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, PolicyRefused
 from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import SessionState, check_session
 from countermand.saga.recovery.sagas import read_saga
 
 
@@ -75,7 +77,7 @@ class Run:
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
-        self._has_tainted = False
+        self._has_tainted, self._since = False, ""
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
         self.watcher = TaskWatcher(outer, options, self._root)
@@ -112,6 +114,10 @@ class Run:
     def _must_taint(self) -> bool:
         return self.thread is not None and self.transaction.reads.is_tainted and not self._has_tainted
 
+    @property
+    def _session_limit(self) -> Limit:
+        return (self.transaction.options.policy or Policy()).limits.session
+
     @contextmanager
     def handing_over(self) -> Generator[None]:
         """Surround the yield of a chunk. If the stream's reader never asks for the next, the saga's lease runs out."""
@@ -136,7 +142,12 @@ class Run:
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
         transaction = self.transaction
-        fork, since = await self._leave_branches(thread, origin, caller)
+        fork, self._since = await self._leave_branches(thread, origin, caller)
+        if origin and self._session_limit.is_set:
+            # The last run does not know what those that overlapped with it have spent.
+            spent = await spent_on(thread, transaction, caller, since=origin.stamp.since, until=thread.start)
+            spent.pop(origin.stamp.saga, None)
+            transaction.earlier = transaction.earlier.merged(SessionState(spent=tuple(chain(*spent.values()))))
         if origin and fork.starts_over:
             origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"run-{uuid.uuid4().hex}"}))
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
@@ -149,7 +160,7 @@ class Run:
         if not (thread.checkpoint_id and transaction.remote.ended):
             head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
             of_run = ThreadOfRun(
-                transaction, head, since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
+                transaction, head, self._since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
             )
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
         transaction.memo.resumed_by.extend(self.delivery.resumed_by)
@@ -162,7 +173,7 @@ class Run:
             committed=tuple(dict.fromkeys((*before.committed, *fork.committed)))[-REMEMBERED:],
             unsettled=tuple({*before.unsettled, *(report.id for report, _ in fork.notices if is_unsettled(report))}),
             finishes=transaction.memo.finishes,
-            since=since,
+            since=self._since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self.delivery.resumed_by)[-REMEMBERED:],
         )
@@ -275,16 +286,32 @@ class Run:
     async def _before_commit(self, caller: Caller) -> None:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
         transaction, memo, output = self.transaction, self.transaction.memo, self.watcher.output
-        doomed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
         # A check would look for effects that a dry run has not had.
         checked = memo.effects() and not transaction.options.dry_run
         try:
+            if checked and self.thread and self._session_limit.is_set:
+                await self._check_session(self.thread, caller)
+            doomed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
             if self._options.check and checked and not (doomed or transaction.next_deadline()):
                 await _check(self._options.check, output, transaction, caller)
             if self.owns:
                 await self.delivery.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
+
+    async def _check_session(self, thread: Thread, caller: Caller) -> None:
+        """Keep the run from committing if it exceeds the session's limit together with the runs that overlap with it.
+
+        Each run looks after its last call and checkpoint, so the later of two sees all that the other has spent.
+        """
+        transaction, decision = self.transaction, self.transaction.memo.decision
+        spent = await spent_on(thread, transaction, caller, since=self._since)
+        own = spent.pop(transaction.remote.id, ())
+        others = transaction.earlier.merged(SessionState(spent=tuple(chain(*spent.values())))).spent
+        try:
+            check_session(self._session_limit, [expense for expense in others if expense not in own], own)
+        except PolicyRefused as refusal:
+            decision.abort_reason = decision.abort_reason or f"another run of this thread has spent too: {refusal}"
 
     def _note_pause(self) -> None:
         self._paused = True

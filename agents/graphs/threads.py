@@ -384,6 +384,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         if await rest.progress() is not None:
             return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
         transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
+        transaction.carried = ended.carried
         transaction.memo.load(progress, finishes=stamp.saga)
         transaction.continue_for(progress.principal)
         return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})

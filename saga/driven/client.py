@@ -40,7 +40,7 @@ class DrivenTransaction:
 
     def __init__(self, client: Client, saga_id: str, start: OpenTransaction, *, task_queue: str) -> None:
         self.id = saga_id
-        self._client, self._start, self._task_queue = client, start, task_queue
+        self._client, self.start, self._task_queue = client, start, task_queue
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
         self._started = bool(start.client)
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
@@ -49,18 +49,18 @@ class DrivenTransaction:
         """Start the transaction, and with it its lease. Raises ``WorkflowAlreadyStartedError``."""
         await self._client.start_workflow(
             ApplicationSaga.run,
-            self._start,
+            self.start,
             id=self.id,
             task_queue=self._task_queue,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-            search_attributes=initial_state(self._start.options, self._start.principal),
+            search_attributes=initial_state(self.start.options, self.start.principal),
             memo=memo,
         )
         self._started = True
 
     async def call(self, request: CallRequest) -> Reply:
         """Run a call as a step. Cancelling this stops the call and undoes it."""
-        request = request.model_copy(update={"client": self._start.client})
+        request = request.model_copy(update={"client": self.start.client})
         async with self._slots:
             try:
                 return await self._reply("countermand.call", request, request.id)
@@ -71,13 +71,13 @@ class DrivenTransaction:
 
     async def ask(self, update: str, request: CallRequest | ModelRequest) -> Reply:
         """Send an update and return its reply. Unlike ``call``, cancelling this does not withdraw the request."""
-        request = request.model_copy(update={"client": self._start.client})
+        request = request.model_copy(update={"client": self.start.client})
         async with self._slots:
             return await self._reply(update, request, uuid.uuid4().hex)
 
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
-        request = request.model_copy(update={"client": self._start.client})
+        request = request.model_copy(update={"client": self.start.client})
         ending = self.handle.execute_update("countermand.end", request, result_type=Ended)
         return await if_found(ending) or await self.handle.result()
 
@@ -93,12 +93,12 @@ class DrivenTransaction:
         if not self._started:
             start = WithStartWorkflowOperation(
                 ApplicationSaga.run,
-                self._start,
+                self.start,
                 id=self.id,
                 task_queue=self._task_queue,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                search_attributes=initial_state(self._start.options, self._start.principal),
+                search_attributes=initial_state(self.start.options, self.start.principal),
             )
             try:
                 return await self._client.execute_update_with_start_workflow(

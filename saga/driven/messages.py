@@ -16,7 +16,7 @@ from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import ModelBudgets, Usage
 from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.policy.limits import Carried, SessionState
+from countermand.saga.policy.limits import Carried, Expense, SessionState
 
 AnyObject = RootModel[JsonObject]
 
@@ -110,7 +110,7 @@ class OpenTransaction(Frozen):
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
-    carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.tools)
+    carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.calls)
     options: SagaOptions = SagaOptions()
     dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0
@@ -188,10 +188,11 @@ class EndRequest(WithDecisions):
 
 
 class Ended(Frozen):
-    """How a transaction ended, and the state for the client's next one."""
+    """How a transaction ended, and the state for the client's next one; ``carried`` if that may finish its run."""
 
     report: SagaReport
     session: SessionState
+    carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.calls)
     answer: JsonObject = Field(default={}, exclude_if=not_)
     repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_)
 
@@ -271,12 +272,14 @@ class Pause(WithDecisions):
 class Progress(Frozen):
     """What a client needs to continue: its notes, and the identities of the calls that are done.
 
-    ``undone`` maps the identity of each call that an ``undo_to`` has undone to the identity of that request.
+    ``undone`` maps the identity of each call that an ``undo_to`` has undone to the identity of that request. ``spent``
+    has the prices of the saga's calls that count against limits.
     """
 
     notes: JsonObject = Field(default={})
     done: tuple[str, ...] = ()
     undone: dict[str, str] = Field(default={}, exclude_if=not_)
+    spent: tuple[Expense, ...] = Field(default=(), exclude_if=not_)
     principal: Principal = Principal()
     ended: Ended | None = None
     paused: bool = False

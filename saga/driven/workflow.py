@@ -36,14 +36,14 @@ from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Deferred, Guard
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.policy.script import DryRun, ScriptPlan, ScriptRunner, checking_ids
 from countermand.saga.transaction import commit_or_roll_back
 
@@ -249,7 +249,8 @@ class ApplicationSaga:
         answer = self._end.answer if self._end else {}
         report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
         report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
-        self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))
+        carried = self._guard.spending.to_carry() if can_go_forward(report) else Carried()
+        self._ended.set_result(Ended(report=report, session=session, carried=carried, answer=answer, repeated=repeated))
         await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 
     async def _answer(self, request: CallRequest) -> Reply:
@@ -302,6 +303,7 @@ class ApplicationSaga:
             notes=self._notes,
             done=done,
             undone=self._undone,
+            spent=tuple(self._guard.spending.expenses()),
             principal=self._start.principal,
             ended=ended,
             paused=self._paused and not self._is_over(),

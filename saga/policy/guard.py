@@ -124,7 +124,8 @@ class Guard:
     def _check_complete(self, irreversible: str | None = None) -> None:
         """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
         made = {tool for group in self.policy.all_or_none for tool in group if self.spending.steps(tool)}
-        check_complete(self.policy, made | {call.tool.name for call in self.simulated or ()}, irreversible)
+        planned = {call.tool.name for call in self.simulated or ()}
+        check_complete(self.policy, {*made, *planned, *self.spending.carried.tools}, irreversible)
 
     def admit(self, call: Call, *, ask: str | None = None, consent: Consent | None = None) -> Admitted:
         """Judge a prepared call, and register it as a step.
@@ -363,6 +364,8 @@ class Guard:
     def _check_paid(self, call: Call, *, done: bool = False) -> None:
         tool = call.tool
         if tool.paid_by is None or call.repeated:
+            return
+        if (tool.paid_by, purchase_of(tool, call.args)) in self.spending.carried.calls:
             return
         paid = any(step.outcome is Outcome.DONE or not done for step in self._payments(call))
         if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):

@@ -45,10 +45,20 @@ def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
 
 
 class Carried(Frozen):
-    """The calls and expenses of a saga that stopped after its pivot. They count in the saga that finishes its run."""
+    """What counts of a saga that stopped after its pivot. It counts in the saga that finishes its run, too.
 
-    tools: tuple[str, ...] = ()
+    Attributes:
+        calls: The tool and the purchase of each call.
+        spent: Their prices.
+    """
+
+    calls: tuple[tuple[str, str], ...] = ()
     spent: tuple[Expense, ...] = ()
+
+    @property
+    def tools(self) -> list[str]:
+        """The tool of each call."""
+        return [tool for tool, _ in self.calls]
 
 
 class Spending:
@@ -76,6 +86,11 @@ class Spending:
         """The expenses that count, of these steps or of the whole saga."""
         chosen = self._expenses if steps is None else steps
         return [expense for step in chosen if (expense := self._expenses[step]) and _counts(step)]
+
+    def to_carry(self) -> Carried:
+        """The calls and expenses that count, for a saga that finishes this one's run."""
+        calls = ((step.tool.name, purchase_of(step.tool, step.args)) for step in self._expenses if _counts(step))
+        return Carried(calls=tuple(calls), spent=tuple(self.expenses()))
 
     def needs_price(self, call: Call) -> bool:
         """Whether a limit depends on what a call costs."""
@@ -114,6 +129,12 @@ class Spending:
 def too_many_calls(tool: str, count: int) -> PolicyRefused:
     """The refusal of a call beyond its tool's limit."""
     return PolicyRefused("limit.tool", f"{tool} may be called {count} times in a transaction")
+
+
+def check_session(limit: Limit, others: Sequence[Expense], own: Sequence[Expense]) -> None:
+    """Raise ``PolicyRefused`` if a saga's ``own`` expenses exceed what the ``others`` leave of a session's limit."""
+    for number, expense in enumerate(own):
+        _check_purchase("session", limit, [*others, *own[:number]], expense)
 
 
 def _check_purchase(scope: str, limit: Limit, earlier: list[Expense], price: Expense) -> None:

@@ -37,7 +37,7 @@ from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaSta
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
-from countermand.saga.recovery.sagas import final_state
+from countermand.saga.recovery.sagas import final_state, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 
 _WORKER_WITHIN = timedelta(seconds=15)
@@ -256,6 +256,10 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
     else:
         state = final_state(saga, recovery)
+    if state is SagaState.NEEDS_ATTENTION and (await read_saga(client, saga_id)).state is SagaState.COMMITTED:
+        raise NotRevocable(
+            f"saga {saga_id!r} was completed after it had stopped past its pivot: undo its steps by hand"
+        )
     if state != SagaState.COMMITTED:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")
     tools = await tools_for(client, saga_id)

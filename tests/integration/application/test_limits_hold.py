@@ -2,7 +2,10 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Limits, approvals and taint hold on every path of a run. Each case once got past them."""
 
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, cast
 
 import pytest
@@ -16,6 +19,7 @@ from langgraph.types import CachePolicy
 from countermand import (
     Cost,
     Countermand,
+    CountermandError,
     Limit,
     Limits,
     Money,
@@ -24,6 +28,7 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     StepContext,
+    ToolRefused,
     Trust,
     compensable,
     irreversible,
@@ -87,7 +92,9 @@ def test_a_revocation_frees_the_days_limit_only_if_the_money_comes_back(sagas: C
     assert PAID == ["gone"]
 
 
-def stopped_past_its_pivot(sagas: Countermand, desk: Desk, *rest: Any, **options: Any) -> tuple[Any, list[str]]:
+def stopped_past_its_pivot(
+    sagas: Countermand, desk: Desk, *rest: Any, books_again: bool = False, **options: Any
+) -> tuple[Any, list[str]]:
     """A graph that has booked, sent a mail and failed once; and the users for whom it sends mails."""
     senders: list[str] = []
     outages = [LookupError("the model is down")]
@@ -104,7 +111,8 @@ def stopped_past_its_pivot(sagas: Countermand, desk: Desk, *rest: Any, **options
         if outages:
             raise outages.pop()
 
-    graph = sagas.wrap(chain(book_and_mail, ask_model, book_and_mail, *rest, checkpointer=InMemorySaver()), **options)
+    nodes = book_and_mail, ask_model, *([book_and_mail] if books_again else []), *rest
+    graph = sagas.wrap(chain(*nodes, checkpointer=InMemorySaver()), **options)
     with pytest.raises(SagaRolledBack):
         graph.invoke(GO, THREAD)
     return graph, senders
@@ -117,7 +125,7 @@ def stopped_past_its_pivot(sagas: Countermand, desk: Desk, *rest: Any, **options
 )
 def test_the_rest_of_a_run_has_what_its_start_left_of_the_limits(sagas: Countermand, limits: Limits) -> None:
     desk = Desk(cost=PRICE)
-    graph, _ = stopped_past_its_pivot(sagas, desk, policy=Policy(limits=limits))
+    graph, _ = stopped_past_its_pivot(sagas, desk, books_again=True, policy=Policy(limits=limits))
 
     with pytest.raises(SagaRolledBack):
         graph.invoke(None, THREAD)
@@ -129,7 +137,7 @@ def test_the_rest_of_a_run_keeps_its_principal_and_reports_all_that_remains(saga
     def fail(_state: object) -> None:
         raise LookupError
 
-    graph, senders = stopped_past_its_pivot(sagas, desk, fail, principal=new_tenant())
+    graph, senders = stopped_past_its_pivot(sagas, desk, fail, books_again=True, principal=new_tenant())
 
     with pytest.raises(SagaRolledBack) as stopped:
         graph.invoke(None, THREAD)
@@ -137,6 +145,74 @@ def test_the_rest_of_a_run_keeps_its_principal_and_reports_all_that_remains(saga
     assert (desk.booked, senders) == (["order 0", "order 1"], ["ada", "ada"])
     assert stopped.value.report.state is SagaState.NEEDS_ATTENTION
     assert sorted(residual.tool for residual in stopped.value.report.residuals) == 2 * ["book"] + 2 * ["mail_receipt"]
+
+
+@pytest.mark.parametrize("last", ["ship", "book", "nothing"])
+def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk: Desk, last: str) -> None:
+    @compensable(undo=desk.cancel)
+    def ship_parcel() -> dict[str, int]:
+        return desk.reserve("parcel")
+
+    def rest(_state: object) -> None:
+        {"ship": ship_parcel, "book": lambda: desk.book("extra"), "nothing": str}[last]()
+
+    policy = Policy(all_or_none=(("book", "mail_receipt", "ship_parcel"),))
+    graph, _ = stopped_past_its_pivot(sagas, desk, rest, policy=policy)
+
+    if last == "ship":
+        assert sagas.report(graph.invoke(None, THREAD)).state is SagaState.COMMITTED
+    else:
+        with pytest.raises(SagaRolledBack, match="first call ship_parcel"):
+            graph.invoke(None, THREAD)
+    assert desk.booked == ["order 0", *(["parcel"] if last == "ship" else [])]
+
+
+def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoked(sagas: Countermand) -> None:
+    desk = Desk(cost=Cost(PRICE.price, purchase="what"))
+
+    @compensable(undo=desk.cancel, cost=Cost(PRICE.price, purchase="what", paid_by="book"))
+    def deliver(what: str) -> dict[str, int]:
+        return desk.reserve(f"delivery of {what}")
+
+    def rest(_state: object) -> None:
+        deliver("order 0")
+        with pytest.raises(ToolRefused, match="needs book"):
+            deliver("another order")
+
+    graph, _ = stopped_past_its_pivot(sagas, desk, rest, on_refusal="continue")
+    report = sagas.report(graph.invoke(None, THREAD))
+
+    with pytest.raises(CountermandError, match="was completed after it had stopped"):
+        sagas.revoke(report.id, by="ada", reason="cancelled")
+    assert desk.booked == ["delivery of order 0", "order 0"]
+
+
+@pytest.mark.parametrize(("purchases", "left"), [(1, ["fast"]), (2, ["fast", "slow"])])
+def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, purchases: int, left: list[str]) -> None:
+    desk, thinking, fast_ended = Desk(cost=PRICE), threading.Event(), threading.Event()
+
+    def buy(state: MessagesState) -> None:
+        if (what := state["messages"][-1].text) == "slow":
+            thinking.set()
+            fast_ended.wait(60)
+        desk.book(what)
+
+    def say(text: str) -> None:
+        with suppress(SagaRolledBack, ToolRefused):
+            graph.invoke({"messages": [text]}, THREAD)
+
+    policy = Policy(limits=Limits(session=Limit(money=Money(amount=100 * purchases, currency="eur"))))
+    graph = sagas.wrap(chain(buy, checkpointer=InMemorySaver()), policy=policy)
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(say, "slow")
+        thinking.wait(60)
+        say("fast")
+        fast_ended.set()
+    slow.result()
+    for later in "next", "after the next":
+        say(later)
+
+    assert (desk.made, desk.booked) == (["fast", "slow"], left)
 
 
 @pytest.mark.parametrize(

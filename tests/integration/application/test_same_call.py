@@ -78,6 +78,18 @@ def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Des
     assert desk.made == []
 
 
+def test_an_approval_is_not_used_for_a_state_with_a_new_field(sagas: Countermand, desk: Desk) -> None:
+    tools = [checkout_at(desk, approval="always")]
+    model = Scripted(script=["checkout:"])
+    agent: Any = sagas.wrap(create_agent(model, tools, state_schema=Shop, checkpointer=InMemorySaver()))
+    agent.invoke(GO, THREAD)
+
+    with pytest.raises(CountermandError, match="another 'cart'"):
+        agent.invoke(Command(resume=APPROVE, update={"cart": "yacht"}), THREAD)
+
+    assert desk.made == []
+
+
 def test_an_approval_holds_for_the_same_state(sagas: Countermand, desk: Desk) -> None:
     # This middleware has a counter that no checkpoint keeps.
     options: Any = {"middleware": [ModelCallLimitMiddleware(run_limit=9)], "checkpointer": InMemorySaver()}
