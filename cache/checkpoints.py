@@ -244,7 +244,10 @@ class SqlSaver(BlockingSaver):
         header, _, data = self._encoding.decode(body).partition(b"\n")
         kind, sealed_for = json.loads(header)
         if sealed_for != key:
-            raise Undecodable(f"a checkpoint of thread {key['thread']!r} was copied from another place")
+            raise Undecodable(
+                f"a checkpoint of thread {key['thread']!r} was copied from another place: it was saved under a "
+                "different key, so it is not used"
+            )
         return self.serde.loads_typed((kind, data))
 
 

@@ -33,7 +33,9 @@ async def find_action(action: Action) -> Earlier:
     client = activity.client()
     records = closed_sagas_of(client)
     if not isinstance(records, Records):
-        raise ApplicationError("once_per needs the record: pass audit= to CountermandPlugin", non_retryable=True)
+        raise ApplicationError(
+            "once_per needs the audit log's database: pass audit= to CountermandPlugin", non_retryable=True
+        )
     # Each application has its own actions. Not in the workflow: a replay does not know its queue.
     application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
     scope = [client.namespace, application, action.tenant, action.tool, action.values]

@@ -328,14 +328,20 @@ def _takes_none(undo: Callback) -> bool:
 def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> None:
     name, expected = f"tool {tool.name!r}: its undo", undo.hint("args")
     if isinstance(expected, type) and issubclass(expected, BaseModel) and not issubclass(tool.args, expected):
-        raise ToolDeclarationError(f"{name} takes args: {expected.__name__}, but they are {tool.args.__name__}")
+        raise ToolDeclarationError(
+            f"{name} takes args: {expected.__name__}, but the tool's arguments are {tool.args.__name__}: change the "
+            "annotation"
+        )
     for parameter in () if undo.needs else inspect.signature(undo.function).parameters.values():
         if (parameter.default is None or parameter.kind is parameter.VAR_KEYWORD) and parameter.name[0] != "_":
             raise ToolDeclarationError(
                 f"{name} would get nothing in {parameter.name!r}: take 'result', or an argument of the call by name"
             )
     if KEY in undo.needs and not identifies_effect:
-        raise ToolDeclarationError(f"{name} gets its own key as {KEY!r}: ask for 'key', the key of the call to undo")
+        raise ToolDeclarationError(
+            f"{name} gets its own key as {KEY!r}, which does not identify the call to undo: add the parameter 'key' "
+            "for that call's key"
+        )
 
 
 def _undo(

@@ -65,7 +65,10 @@ def undoable(files: T) -> T:
     middleware = cast("Any", copy(files))
     backend = getattr(middleware, "backend", None)
     if not getattr(backend, "virtual_mode", False):
-        raise ToolDeclarationError("pass a toolkit's get_tools(), or middleware over a virtual-mode FilesystemBackend")
+        raise ToolDeclarationError(
+            "undoable() needs a file toolkit's get_tools(), or middleware over a FilesystemBackend with "
+            "virtual_mode=True"
+        )
     middleware.tools = [_declare(tool, middleware.backend.cwd, virtual=True) for tool in middleware.tools]
     return middleware
 
@@ -164,13 +167,15 @@ def _check(root: Path, paths: Sequence[Path]) -> None:
             raise ToolRefused("the path must be inside the root, without symbolic links, backslashes or '..'")
         name, parent = path.relative_to(root), next(parent for parent in path.parents if parent.exists())
         if not os.access(parent, os.W_OK):
-            raise ToolRefused(f"{name} could not be restored: its folder is read-only")
+            raise ToolRefused(f"{name} was not changed, because an undo could not restore it: its folder is read-only")
         if path.exists():
             found = path.stat()
             if not stat.S_ISREG(found.st_mode) or found.st_nlink > 1:
                 raise ToolRefused(f"{name} is a folder, a special file or a hard link: name a regular file")
             if found.st_size > _MAX_BYTES:
-                raise ToolRefused(f"{name} could not be restored: it has over {_MAX_BYTES:,} bytes")
+                raise ToolRefused(
+                    f"{name} was not changed, because an undo could not restore it: it has over {_MAX_BYTES:,} bytes"
+                )
             if any(other != path and other.exists() and other.samefile(path) for other in paths):
                 raise ToolRefused(f"both paths name {name}")
 

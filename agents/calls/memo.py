@@ -110,8 +110,8 @@ class Entry(BaseModel):
         changed = sorted(name for name, value in state.items() if self.state.get(name) != value)
         if changed and (self.done or self.questions):
             raise CountermandError(
-                f"{self.tool} was called before with the same arguments, but another {changed[0]!r} in the graph's "
-                "state: pass that value as an argument, or send new input"
+                f"{self.tool} was called before with the same arguments, but {changed[0]!r} in the graph's state has "
+                "changed since: pass that value as an argument, or send new input"
             )
         self.state = self.state | state
 

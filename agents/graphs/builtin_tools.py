@@ -77,10 +77,16 @@ async def _undo(transaction: Transaction, entry: Entry, step_no: int, agent: str
     before, beside = memo.around(entry)
     if entry.committed_in:
         if before:
-            raise CountermandError(f"undo_to repeats that of saga {entry.committed_in}, but after other calls")
+            raise CountermandError(
+                f"undo_to already ran in the committed saga {entry.committed_in}, and can't be repeated after other "
+                "calls: send new input"
+            )
         return
     if any(each.committed_in and not (each.released or each.superseded or each.undone_by) for each in memo.entries):
-        raise ToolRefused("calls of this run are final already: there is no way back, only forward")
+        raise ToolRefused(
+            "calls of this run are final already, because their saga has committed: they can't be undone here, so "
+            "continue with the task"
+        )
     if not transaction.remote.started:
         return
     details = UndoDetails(

@@ -200,7 +200,10 @@ class Run:
         """End the sagas that a fork leaves behind. Returns the fork, and the checkpoint after which runs overlap."""
         fork = Fork(self.transaction, origin, self._options.on_fork == "undo")
         if thread.checkpoint_id and thread.start is None and fork.undoes:
-            raise CountermandError(f"on_fork='undo' needs a checkpoint of the outermost graph: {thread.checkpoint_id}")
+            raise CountermandError(
+                "on_fork='undo' needs a checkpoint of the outermost graph, and this thread has none with the id "
+                f"{thread.checkpoint_id}: take a config from get_state_history()"
+            )
         newest = thread.start or ""
         if thread.start and (thread.checkpoint_id or (origin and origin.edits)):
             found = await branches(thread, caller, start=thread.start)
@@ -319,7 +322,11 @@ class Run:
         self.transaction.memo.paused.append(self._root.name)
 
     async def _follow(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
-        """Continue the run that has written the thread's checkpoint, or end its saga. Returns the updated stamp."""
+        """Continue the thread's last run if the input resumes it; on new input, settle that run's saga.
+
+        Settling ends the saga, unless it waits for a message or is this transaction's own, and tells the thread about
+        rollbacks. Returns the updated ``Stamp``, the saga metadata of the thread's checkpoints.
+        """
         transaction, stamp = self.transaction, origin.stamp
         if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
             waits = await awaits_provider(transaction, await thread.state(caller), stamp)

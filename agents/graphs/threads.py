@@ -345,7 +345,8 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
     stamp, client = origin.stamp, await transaction.engine.client()
     if transaction.remote.started and (transaction.memo.entries or not await is_over(transaction, stamp)):
         raise CountermandError(
-            "a run that is resumed continues its own saga: resume it before the block's first effect, and without a key"
+            "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
+            "run before the block's first effect, in a block without an idempotency_key"
         )
     remote = transaction.saga(stamp.saga)
     progress = await remote.resume()
@@ -356,7 +357,8 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
     if progress is None:
         if datetime.now(UTC) - origin.written > await retention(client):
             raise CountermandError(
-                "the checkpoint is older than Temporal's histories, so its effects may have been undone: send new input"
+                "the checkpoint is older than Temporal's retention period, so its effects may have been undone: send "
+                "new input"
             )
         transaction.remote = transaction.remote if transaction.remote.started else transaction.saga(stamp.saga)
     elif progress.ended is None:

@@ -40,8 +40,8 @@ def check_converses(graph: ChatGraph) -> None:
     """Raise ``CountermandError`` unless a graph takes messages."""
     if "messages" not in {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys():
         raise CountermandError(
-            "to hold a conversation, the graph must have 'messages' as input: run this one in your own server, and "
-            "name its Countermand object in place of the graph, as in app:sagas, for a worker that only undoes"
+            "to hold a conversation, the graph must have 'messages' as input: add that field, or run the graph in "
+            "your own server and start a worker only for its undos, as in 'countermand worker app:sagas'"
         )
 
 

@@ -404,7 +404,10 @@ def _rows(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
         for row in reader:
             number, source, read = read + 1, "".join(lines[read : reader.line_num]), reader.line_num
             if source.count('"') % 2:
-                raise BatchInvalid(f"{name}:{number}: a quote is within a cell: quote the whole cell, and double it")
+                raise BatchInvalid(
+                    f"{name}:{number}: a quote is within a cell: put the whole cell in quotes, and write each quote "
+                    "inside it twice"
+                )
             if any(cell.strip() for cell in row):
                 yield number, row
     except csv.Error as error:

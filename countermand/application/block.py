@@ -24,7 +24,9 @@ class TransactionBlock:
     ) -> None:
         outer, self._key = current_scope(), key if key is None else check_key(key)
         if key is not None and callable(options.principal):
-            raise TypeError("a block with an idempotency_key needs its principal at once: pass Principal(user=...)")
+            raise TypeError(
+                "a block with an idempotency_key can't take a function as its principal: pass Principal(user=...)"
+            )
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             if key is not None:
                 raise ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
@@ -81,7 +83,8 @@ class TransactionBlock:
         await transaction.claim(Request(key, transaction.engine.task_queue, principal, "block"), caller)
         if transaction.first is not None and transaction.first.is_paused:
             raise CountermandError(
-                f"saga {self.id} of this key is interrupted: resume its run in a block without a key"
+                f"saga {self.id} of this key is interrupted: resume its run outside this block, or in a transaction() "
+                "without an idempotency_key"
             )
 
     def _enter(self) -> Self:
@@ -125,7 +128,10 @@ class TransactionBlock:
         transaction.unfinished.discard(self)
         if transaction.is_finished and error is None:
             transaction.check_open()
-            raise CountermandError(f"saga {self.id} has ended before a block within it: wait for that block")
+            raise CountermandError(
+                f"saga {self.id} has ended before a block within it: wait for the inner transaction() before you "
+                "leave the outer one"
+            )
         return False
 
 

@@ -69,7 +69,10 @@ def _look_up(chosen: str) -> str:
     graphs = _prepare_project(file).graphs
     entries = [entry for name, entry in graphs.items() if name == chosen or chosen.endswith(".json")]
     if len(entries) != 1:
-        raise CountermandError(f"choose one of the graphs in {file}: {', '.join(graphs)}")
+        raise CountermandError(
+            f"{chosen!r} does not name one graph: use module:variable, as in app:agent, or choose one of the graphs "
+            f"in {file}: {', '.join(graphs)}"
+        )
     target = entries[0] if isinstance(entries[0], str) else entries[0].path
     return str(file.parent / target) if ".py:" in target else target
 

@@ -178,9 +178,13 @@ class PayloadFolder(StorageDriver):
         try:
             content = path.read_bytes()
         except OSError as error:
-            raise PayloadMissing(f"{path} has a part of a history, and can't be read: {error.strerror}") from error
+            raise PayloadMissing(
+                f"the payload file {path}, which a workflow's history needs, can't be read: {error.strerror}"
+            ) from error
         if hashlib.sha256(content).hexdigest() != digest:
-            raise PayloadMissing(f"{path} has a part of a history, and was changed")
+            raise PayloadMissing(
+                f"the payload file {path} was changed, and no longer matches its SHA-256: restore it from a backup"
+            )
         return Payload.FromString(content)
 
 

@@ -234,7 +234,10 @@ class _Checker:
         self.answers.is_recording = True
         async with self._running(FaultPoint(Fault.NONE)) as run:
             if unsteady := differing(run.before, await run.injector.state()):
-                raise CountermandError(f"the state changes by itself, in {min(unsteady)!r}: leave that out")
+                raise CountermandError(
+                    f"the state changes by itself, in {min(unsteady)!r}: leave that out of what your state function "
+                    "returns"
+                )
             saga_ids, why_not = await self._converse(run)
             self.answers.is_recording = False
             await run.revoke(saga_ids)
@@ -304,7 +307,7 @@ class _Checker:
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_result_of(self.state), loop))
             except Exception as error:
                 raise CountermandError(
-                    f"the state's function raised {type(error).__name__}: {as_one_line(error)}"
+                    f"the state function (state= or --state) raised {type(error).__name__}: {as_one_line(error)}"
                 ) from error
 
         injector = FaultInjector(point, lambda: self.sagas.activities, self.state and read_state, self.answers.stop)

@@ -162,7 +162,10 @@ async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool
 
 async def _ask(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
     if tool.probe is None:
-        raise ToolRefused("not undone, because the effect could be another party's: check it at the provider")
+        raise ToolRefused(
+            "not undone, because the call's outcome is unknown and the tool has no probe, so the effect could be "
+            "another party's: check it at the provider"
+        )
     probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
     if probed.answer is ProbeAnswer.UNKNOWN:
         raise ToolUnavailable("the probe can't tell whether the call had its effect")
@@ -192,6 +195,6 @@ async def check_environment(call: StepContext) -> None:
     here = await asyncio.to_thread(read_environment)
     if differing := [name for name, digest in call.environment if here.get(name, digest) != digest]:
         raise ToolUnavailable(
-            f"the call was made with another {differing[0]}: run the application as it ran then. If that makes no "
-            "difference, give it a name, as in Countermand(name=...)"
+            f"the call was made with another {differing[0]} than this process has: run the application with the "
+            "original value. If the difference does not matter, name the application, as in Countermand(name=...)"
         )

@@ -226,7 +226,9 @@ class Executor:
             steps = "".join(f", {step.no} ({step.tool.name})" for step in self.steps)
             raise ToolRefused(f"there is no step {step_no}: name the last step to keep: 0 (none){steps}")
         if any(step.irreversible and step.task and step.outcome is not Outcome.REFUSED for step in self.steps):
-            raise ToolRefused("a step that can't be undone has run: there is no way back, only forward")
+            raise ToolRefused(
+                "a step that can't be undone has run, so the steps before it stay too: continue with the task"
+            )
         if (
             first_reached_after_reset(f"undo_to {step_no}")
             and (conflict := await reset_conflict(self._ledger)) is not None

@@ -336,7 +336,10 @@ class ResidualsWorkflow:
             option = decision.choice.replace("_", "-")
             raise ApplicationError(f"--{option} requires a --reason: it is recorded in the audit log")
         if decision.choice is Choice.ACCEPT and not self._is_whole():
-            raise ApplicationError("only a saga that has stopped after an irreversible step, whole, can be accepted")
+            raise ApplicationError(
+                "--accept needs a saga that has stopped after an irreversible step, with no step undone, given up or "
+                "revoked: use --retry, --done-by-hand or --give-up"
+            )
         if decision.choice is Choice.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 

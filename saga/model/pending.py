@@ -112,7 +112,7 @@ class Completion(Frozen):
         if not step_of(self).execution:
             raise ValueError(f"{self.key!r} is not the whole key of a step: 'countermand saga show' lists it")
         if (self.result is not None) != (self.status == "done" and not self.undo):
-            raise ValueError("a call that is done needs its result, and nothing else takes one")
+            raise ValueError("a call that is done needs its result; the other statuses and undos take no result")
         if problem := violation([self.key, self.reason, self.reference]):
             raise ValueError(problem)
         if EXACT_VALUE in (self.result or {}) or json_bytes(self.result) > LARGEST_MAX_BYTES:

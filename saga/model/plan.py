@@ -102,14 +102,14 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> No
             pivot = next((other for other in before if other.effect is Effect.IRREVERSIBLE and not other.outbox), None)
             if pivot is not None and tool.effect is Effect.COMPENSABLE:
                 raise invalid_plan(
-                    f"the plan calls {tool.name} after {pivot.name}, which can't be undone: put that last"
+                    f"the plan calls {tool.name} after {pivot.name}, which can't be undone: put {pivot.name} last"
                 )
             for source in step.results.values():
                 for step_no, name in source if isinstance(source, list) else [source]:
                     if not 1 <= step_no <= len(before) or name not in _result_fields(before[step_no - 1]):
                         raise invalid_plan(
-                            f"the plan's call of {tool.name} takes {name!r} from step {step_no}, "
-                            "which has no such result before"
+                            f"the plan's call of {tool.name} takes {name!r} from step {step_no}, which is not an "
+                            "earlier step with that field in its result"
                         )
             validate_args(tool, step.args, filled_later=step.results)
         before += [tool for _, tool in group]

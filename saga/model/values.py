@@ -96,7 +96,10 @@ def check_result(result: BaseModel, stored: JsonObject) -> None:
     lossy = any(field.exclude for field in model.model_fields.values())
     # An untyped field may get a list for a tuple, which is the same JSON.
     if loaded != result and (lossy or loaded.model_dump(mode="json", by_alias=False) != stored):
-        raise ValueError(f"{model.__name__} reads other values from its own JSON")
+        raise ValueError(
+            f"{model.__name__} changes when it is saved as JSON and loaded again: check its validators, serializers "
+            "and excluded fields"
+        )
 
 
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:

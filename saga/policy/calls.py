@@ -133,7 +133,9 @@ def stored_arguments(args: BaseModel) -> JsonObject:
         raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
     if changed := [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]:
         raise PolicyRefused(
-            "schema", f"{changed[0]} would reach the tool with another value: {model.__name__} must read its own JSON"
+            "schema",
+            f"{changed[0]} would reach the tool with another value, because {model.__name__} changes it when saved as "
+            "JSON and loaded again: check the field's validators and serializers",
         )
     return stored
 

@@ -374,7 +374,11 @@ class Guard:
     async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> Consent:
         step, user = admitted.step, self.saga.principal.user
         if self.policy.four_eyes and user is None:
-            raise PolicyRefused("four_eyes", "another person than the user must approve it, but the user is unknown")
+            raise PolicyRefused(
+                "four_eyes",
+                "the policy needs an approver other than the user (four_eyes), but the user is unknown: pass a "
+                "principal",
+            )
         closed = await self.approvals.request(
             step,
             cost=admitted.call.price,

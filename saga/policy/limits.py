@@ -184,9 +184,10 @@ def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str
 
 
 def irreversible_steps_if_whole(policy: Policy, steps: Sequence[Step]) -> int | None:
-    """Return how many irreversible steps a stopped turn needs to commit; None unless its task is known to be complete.
+    """Count the irreversible steps that may be in effect, if the steps show a complete task; else return None.
 
     Complete means: the last effect is irreversible and ends an ``all_or_none`` group, and no group is half done.
+    With this count, a turn that stopped early can still commit: see ``expect_irreversible``.
     """
     effects = [step for step in steps if step.may_be_in_effect]
     names = [step.tool.name for step in effects]

@@ -252,13 +252,18 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
             state = SagaState.COMMITTED
     elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
         has_committed = final_state(saga, None) is SagaState.COMMITTED
-        advice = "it has committed, so try again once a worker has ended it" if has_committed else "cancel it instead"
+        advice = (
+            "it has committed, so try again once a worker has ended it"
+            if has_committed
+            else "cancel it instead, with 'temporal workflow cancel', unless it is already being rolled back"
+        )
         raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
     else:
         state = final_state(saga, recovery)
     if state is SagaState.NEEDS_ATTENTION and (await read_saga(client, saga_id)).state is SagaState.COMMITTED:
         raise NotRevocable(
-            f"saga {saga_id!r} was completed after it had stopped past its pivot: undo its steps by hand"
+            f"saga {saga_id!r} was completed after it had stopped past its pivot, so it "
+            "can't be revoked: undo its steps by hand"
         )
     if state != SagaState.COMMITTED:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")

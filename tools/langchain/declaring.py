@@ -86,7 +86,8 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     step = with_call_context(complete(bare, _with_application_loop(declared), results))
     if step.outbox and (names_from_graph := _filled_by_graph(tool)):
         raise ToolDeclarationError(
-            f"tool {step.name!r} runs at the commit, when no graph can fill {names_from_graph[0]!r}: take a StepContext"
+            f"tool {step.name!r} runs at the commit (outbox=True), when no graph can fill {names_from_graph[0]!r}: "
+            "replace that parameter with a StepContext"
         )
     if step.undo_name and "." not in step.undo_name:
         # The function that undoes a call is often a tool of the same agent, too.
@@ -178,7 +179,8 @@ def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callback
         for name, parameter in inspect.signature(callback).parameters.items():
             if name in injected and parameter.default is not parameter.empty:
                 raise ToolDeclarationError(
-                    f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: take 'principal'"
+                    f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: remove that parameter "
+                    "from them; for the user, add the parameter 'principal'"
                 )
 
 
@@ -214,7 +216,10 @@ def _forward(
             raise ToolRefused(f"invalid arguments: {as_one_line(error)}") from error
         if changed := [name for name, value in given.items() if arguments.get(name, value) != value]:
             # The undo would get the recorded value, and not the one that had the effect.
-            raise ToolRefused(f"pass {changed[0]} as {arguments[changed[0]]!r}")
+            raise ToolRefused(
+                f"the tool would convert its argument {changed[0]!r}, and its undo would get the original value: pass "
+                f"{changed[0]} as {arguments[changed[0]]!r}"
+            )
         try:
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:

@@ -354,7 +354,10 @@ def _parameter_for(tool: BaseTool, name: str) -> str:
     if is_key(name) or is_original_key(name):
         return KEY if is_key(name) else ORIGINAL_KEY
     if not name.isidentifier():
-        raise ToolDeclarationError(f"tool {tool.name!r} can't be an undo, as it takes {name!r}: call it in a function")
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} can't be an undo, as it takes {name!r}, which is not a Python identifier: pass a "
+            "function that calls the tool"
+        )
     return f"_{name}" if keyword.iskeyword(name) else name
 
 

@@ -115,7 +115,7 @@ def parse_outcome(report: bytes) -> Outcome:
         return Outcome.model_validate_json(report)
     except ValidationError as error:
         said = as_one_line(report[-300:].decode("utf-8", "replace")) or "nothing"
-        raise SandboxFailed(f"the sandbox did not report the job's outcome, but: {said}") from error
+        raise SandboxFailed(f"the sandbox did not report the job's outcome; it printed: {said}") from error
 
 
 # Runs the program that is a sandbox, and reads what it reports.

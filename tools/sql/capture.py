@@ -137,7 +137,9 @@ class Capture:
         for target in self._targets:
             after = self._tables.image(definition, target.key)
             if isinstance(statement, Delete) and after is not None:
-                raise ToolRefused(f"a trigger or rule keeps {row_name(definition.name, target.key.values())}")
+                raise ToolRefused(
+                    f"a trigger or rule keeps {row_name(definition.name, target.key.values())} from being deleted"
+                )
             if isinstance(statement, Update) and after is None:
                 raise _new_key(definition)
             change = self._change(definition, target.before, after, result.context.compiled_parameters[0])
@@ -161,7 +163,9 @@ class Capture:
                 continue
             self.plain, child = False, self._tables.writable(foreign_key.child)
             if any(set(further.referred) & set(foreign_key.columns) for further in child.children):
-                raise ToolRefused(f"the change would cascade through {child.name} to further tables")
+                raise ToolRefused(
+                    f"the change would cascade through {child.name} to further tables, which can't be undone"
+                )
             for before in referrers:
                 if (child.name, part(before, child.key)) == (parent.table, parent.key):
                     raise ToolRefused(f"the change to {parent.name} cascades in a cycle")

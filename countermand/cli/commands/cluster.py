@@ -183,8 +183,8 @@ async def activate(
         stranded = [] if force else await stranded_steps(client, queues)
         if stranded:
             raise CommandError(
-                f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
-                "see 'countermand upgrade check'",
+                f"this build can't undo {len(stranded)} steps, such as {_line(stranded[0])}: see 'countermand "
+                "upgrade check'",
                 NEEDS_ATTENTION,
             )
         await activate_build(client, queue, build_id)

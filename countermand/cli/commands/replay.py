@@ -63,7 +63,10 @@ async def _write_test(saga_id: str, graph: str | None, test: Path, *, json_outpu
     if graph is None:
         raise CommandError("--pytest needs the graph that ran the saga: pass --graph app:agent", USAGE)
     if test.suffix != ".py" or test.exists() or file.exists():  # noqa: ASYNC240 - nothing else runs yet
-        raise CommandError(f"--output: name a new test, such as test_sold_out.py, and not {test}", USAGE)
+        raise CommandError(
+            f"--output {test}: name a new test, such as test_sold_out.py; neither it nor its .json file may exist yet",
+            USAGE,
+        )
     sagas, _, _ = choose_application(graph)
     async with temporal_client(sagas.settings, sagas.tools) as client:
         await read_saga(client, saga_id)

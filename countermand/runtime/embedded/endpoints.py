@@ -123,7 +123,10 @@ def make_socket_folder(path: Path) -> None:
     """
     path.parent.mkdir(exist_ok=True, mode=0o700)
     if path.parent.stat().st_uid != os.getuid():
-        raise EmbeddedError(f"{path.parent} belongs to another user: set COUNTERMAND_STATE_FOLDER to a shorter path")
+        raise EmbeddedError(
+            f"the socket folder {path.parent} belongs to another user: set COUNTERMAND_STATE_FOLDER to a shorter "
+            "path, so that the socket can be kept there"
+        )
     path.parent.chmod(0o700)
 
 

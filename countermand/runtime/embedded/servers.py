@@ -295,7 +295,9 @@ async def temporal_alone(settings: Settings) -> AsyncGenerator[Endpoints]:
     await asyncio.to_thread(make_folder, folder)
     with lock_folder(folder) as lock:
         if lock is None:
-            raise EmbeddedError("the embedded servers run, with their workers: stop them first (countermand down)")
+            raise EmbeddedError(
+                "the embedded servers and their workers are running: stop them first (countermand down)"
+            )
         with Ports().reserved() as ports:
             async with run_servers(temporal(settings, ports, folder)):
                 yield endpoints_of(settings, ports)

@@ -195,7 +195,13 @@ def _rest(text: str, said: str) -> str:
 
 
 async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
-    """The turn that runs a saga now. Raises ``NotFound`` unless it is in one of the user's conversations."""
+    """The turn to follow for a saga: its own, or for a saga that spans messages, the session's running turn.
+
+    If none is running, it is the saga's first turn. The ticket always says ``RUNNING``, even if that turn has ended.
+
+    Raises:
+        NotFound: The saga is not in one of the user's conversations.
+    """
     found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/([st])([0-9]{1,4})", saga_id)
     if found is None:
         raise NotFound(f"turn {saga_id!r}")

@@ -46,7 +46,7 @@ def test_a_result_is_not_reused_for_another_state(sagas: Countermand, desk: Desk
     agent.invoke(LAMP, THREAD)
     edited = agent.update_state([*agent.get_state_history(THREAD)][-2].config, {"cart": "sofa"})
 
-    with pytest.raises(CountermandError, match="another 'cart'"):
+    with pytest.raises(CountermandError, match="'cart' in the graph's state has changed"):
         agent.invoke(None, edited)
 
     assert (desk.made, desk.booked) == (["lamp"], [])
@@ -72,7 +72,7 @@ def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Des
     graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()))
     graph.invoke(LAMP, THREAD)
 
-    with pytest.raises(CountermandError, match="another 'cart'"):
+    with pytest.raises(CountermandError, match="'cart' in the graph's state has changed"):
         graph.invoke(Command(resume=APPROVE, update={"cart": "yacht"}), THREAD)
 
     assert desk.made == []
@@ -84,7 +84,7 @@ def test_an_approval_is_not_used_for_a_state_with_a_new_field(sagas: Countermand
     agent: Any = sagas.wrap(create_agent(model, tools, state_schema=Shop, checkpointer=InMemorySaver()))
     agent.invoke(GO, THREAD)
 
-    with pytest.raises(CountermandError, match="another 'cart'"):
+    with pytest.raises(CountermandError, match="'cart' in the graph's state has changed"):
         agent.invoke(Command(resume=APPROVE, update={"cart": "yacht"}), THREAD)
 
     assert desk.made == []

@@ -91,7 +91,7 @@ async def test_a_changed_file_is_reported(client: Client, tmp_path: Path) -> Non
         await read_saga(client, "changed")
 
     assert isinstance(wrapped.value.__cause__, PayloadMissing)
-    assert "has a part of a history, and was changed" in str(wrapped.value.__cause__)
+    assert "was changed, and no longer matches its SHA-256" in str(wrapped.value.__cause__)
 
 
 async def test_without_a_folder_a_huge_result_is_undone_with_the_reason(temporal_local: Client) -> None:

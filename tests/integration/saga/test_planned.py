@@ -88,7 +88,7 @@ async def test_a_plan_with_a_compensable_step_after_its_pivot_has_no_effect(saga
 
     assert report.cause is not None
     assert report.cause.message == (
-        "the plan calls capture_payment after send_confirmation, which can't be undone: put that last"
+        "the plan calls capture_payment after send_confirmation, which can't be undone: put send_confirmation last"
     )
     assert await saga_env.world.ledger() == []
 

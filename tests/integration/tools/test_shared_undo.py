@@ -90,7 +90,7 @@ async def undo_known_result(_call: StepContext, _args: BaseModel, _result: BaseM
 @pytest.mark.parametrize(
     ("compensation", "error"),
     [
-        (undo_painting, "its undo takes args: Paint, but they are Hang"),
+        (undo_painting, "its undo takes args: Paint, but the tool's arguments are Hang"),
         (undo_known_result, "needs an undo by key"),
     ],
     ids=lambda given: getattr(given, "__name__", ""),

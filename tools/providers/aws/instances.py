@@ -114,7 +114,7 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
         **subnet,
     )
     if any(instance.state.name in _GONE for instance in made.instances):
-        raise ToolRefused("the instances were terminated since")
+        raise ToolRefused("an earlier attempt launched these instances, and they were terminated since")
     return _result(made.instances)
 
 

@@ -128,7 +128,7 @@ async def restore(step: StepContext, route: RouteHostName, result: Routed | None
         try:
             await _change(step, zone, current, route.replaces)
         except Refused as refused:
-            raise ToolUnavailable(f"it is being changed: {refused}") from None
+            raise ToolUnavailable(f"the record of {route.hostname} could not be restored yet: {refused}") from None
         return Undone(effective=True, detail="previous record restored" if route.replaces else "record deleted")
     ours = any(_owner(record) == step.step_key for record in current)
     if ours or (result is not None and current != route.replaces):

@@ -107,7 +107,9 @@ async def _connect(
     if began is not None:
         if (graph or began.team.graph) and team != began.team:
             raise CommandError(
-                f"--graph: session {session!r} continues only with {began.team.name} and its policy", USAGE
+                f"--graph: session {session!r} continues only with {began.team.name} and its policy: use those, or "
+                "choose another --session",
+                USAGE,
             )
         _check_same(session, "--model", model, began.model, f"model {began.model}")
         _check_same(session, "--team", team, began.team, "another team")

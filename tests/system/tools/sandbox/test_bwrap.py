@@ -188,7 +188,7 @@ async def test_what_cannot_be_returned_is_omitted() -> None:
 
 
 async def test_a_script_that_kills_what_reports_its_outcome() -> None:
-    with pytest.raises(SandboxFailed, match="the sandbox did not report the job's outcome, but: nothing"):
+    with pytest.raises(SandboxFailed, match="the sandbox did not report the job's outcome; it printed: nothing"):
         await run_python("os.kill(os.getppid(), 9)")
 
 
@@ -203,7 +203,7 @@ async def test_a_script_that_stops_what_reports_its_outcome(monkeypatch: pytest.
     ("inside", "error"),
     [
         ("while True: print('x' * 10**6)", "the job's outcome has more than"),
-        ("print('{}')", "the sandbox did not report the job's outcome, but: {}"),
+        ("print('{}')", "the sandbox did not report the job's outcome; it printed: {}"),
     ],
 )
 async def test_a_sandbox_that_a_script_took_over(inside: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
