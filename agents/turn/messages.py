@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Annotated
 
-from langchain_core.messages import AnyMessage
+from langchain_core.messages import AnyMessage, ToolMessage
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
@@ -132,7 +132,9 @@ class TurnResult(Frozen):
     @property
     def text(self) -> str:
         """The answer to the user."""
-        answer = self.messages[-1].text or "The model gave no answer."
+        # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
+        said = [each.text for each in self.messages if not (isinstance(each, ToolMessage) and each.status == "error")]
+        answer = "".join(said[-1:]) or "The model gave no answer."
         if self.open_until is None:
             return answer
         return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."

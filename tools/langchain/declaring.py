@@ -243,7 +243,10 @@ def record_result(
         if is_partial(result) and _takes_result(declared):
             raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
         # An error may as well hide a timeout.
-        raise ToolUnavailable(f"it returned {failure}: declare refused_if, to say which results mean no effect")
+        raise ToolUnavailable(
+            f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
+            "declare refused_if"
+        )
     recorded = results.record(result)
     if _takes_result(declared) and getattr(recorded, EXACT_VALUE, ()) is None:
         logging.getLogger("countermand").warning(

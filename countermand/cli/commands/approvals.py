@@ -14,7 +14,9 @@ from countermand.settings import Settings
 
 approvals = App(name="approvals")
 Id = Annotated[str, Parameter(help="The approval's id, as shown by 'approvals list'.")]
-Reason = Annotated[str, Parameter(help="The reason. The agent sees the reason for a refusal.")]
+Reason = Annotated[
+    str, Parameter(help="The agent sees the reason for a refusal. A graph's interrupt() returns that of a grant.")
+]
 Digest = Annotated[str | None, Parameter(help="Decide only if the call's arguments have this digest.")]
 
 

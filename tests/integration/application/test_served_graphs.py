@@ -70,6 +70,13 @@ def test_a_conversation_keeps_its_messages_and_the_state_of_committed_turns(saga
         sagas.chat(team, session=chat.session, principal=Principal(tenant="other")).say("taxi")
 
 
+def test_a_graph_that_ends_on_a_call_answers_with_the_models_text(sagas: Countermand) -> None:
+    def finish(_state: object) -> dict[str, object]:
+        return {"messages": AIMessage("All set.", tool_calls=[{"name": "Done", "args": {}, "id": "1"}])}
+
+    assert sagas.chat(serve(sagas, chain(finish))).say("go").text == "All set."
+
+
 async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> None:
     team, key = serve(sagas, literal(desk)), uuid.uuid4().hex
 
