@@ -58,6 +58,7 @@ class Entry(BaseModel):
         state: A digest of each field of the graph's state that its tool has got.
         may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
+        skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
@@ -79,6 +80,7 @@ class Entry(BaseModel):
     state: dict[str, str] = {}
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
+    skips: tuple[str, ...] = ()
     interrupts: int = 0
     pivots: bool = False
     done: bool = False
@@ -395,6 +397,11 @@ class CallMemo:
         with self._lock:
             return [entry for entry in self.effects() if self._is_loose(entry)]
 
+    def skipped_for_good(self, entry: Entry) -> Entry | None:
+        """Return a forgotten effect that a call may be repeating in other words, if no rollback would undo the call."""
+        skipped = [other for other in self.forgotten() if other.identity in entry.skips] if entry.skips else []
+        return skipped[0] if skipped and any(each.pivots for each in (entry, *self.effects())) else None
+
     def why_misjudged(self) -> str:
         """Return a message if the graph has lost track of an effect or of an undo, and otherwise an empty string."""
         with self._lock:
@@ -442,6 +449,7 @@ class CallMemo:
         if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
             max(first_tries, key=lambda other: other.args).superseded = True
         entry.after = tuple(other.identity for other in tries if other.is_refused)
+        entry.skips = tuple(other.identity for other in self.forgotten() if not _are_parallel(position, other.position))
         self.entries.append(entry)
         return entry
 

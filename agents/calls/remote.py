@@ -203,10 +203,10 @@ class RemoteSaga:
         finally:
             result.cancel()
 
-    async def finish_by(self, saga_id: str) -> SagaReport | None:
+    async def finish_by(self, saga_id: str) -> None:
         """Commit a saga that has stopped after its pivot, since another one has taken its run to the end."""
         held = (await self._engine.client()).get_workflow_handle(f"{RESIDUALS}{self.id}")
-        return await self._request(lambda _: if_found(held.execute_update(FINISHED, saga_id, result_type=SagaReport)))
+        await self._request(lambda _: if_found(held.execute_update(FINISHED, saga_id, result_type=SagaReport)))
 
     async def result(self, identity: str) -> Reply:
         """The recorded result of a call."""

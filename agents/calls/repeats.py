@@ -13,10 +13,20 @@ from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.history.runs import read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import IdempotencyError, SagaRolledBack
-from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, was_revoked
+from countermand.saga.model.ids import REQUEST, RUN
+from countermand.saga.model.reports import (
+    Compensation,
+    Residual,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+    StepReport,
+    was_revoked,
+)
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.requests import Request, start_once
 
 REPEAT = "repeat"
@@ -89,12 +99,56 @@ async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Ca
     if caller.left:
         raise CallerLeft
     saga = await read_saga(client, remote.id)
-    report = ended.report if ended and saga.state is SagaState.OPEN else saga.as_report()
+    report = ended.report if ended and saga.state is SagaState.OPEN else await with_rest(client, saga.as_report())
     if report.state not in {SagaState.OPEN, SagaState.COMMITTED}:
         raise SagaRolledBack(report)
     kept = ended or await read_closed(client, remote.id)
     steps = sorted([*saga.steps, *(kept.repeated if kept else ())], key=lambda step: step.no)
     return FirstOutcome(key, report, kept.answer if kept else {}, steps)
+
+
+def rest_of(saga_id: str) -> str:
+    """The id of the saga that continues the run of one which has stopped after its pivot."""
+    return f"{saga_id}-rest"
+
+
+async def report_of_run(client: Client, saga_id: str) -> SagaReport:
+    """Read the report of a saga, with that of its run's rest. Raises ``SagaNotFound``."""
+    return await with_rest(client, (await read_saga(client, saga_id)).as_report())
+
+
+async def with_rest(client: Client, first: SagaReport) -> SagaReport:
+    """Add the steps and the remaining effects of the saga that has continued a saga's run, if there is one."""
+    if not first.id.startswith((RUN, REQUEST)):
+        # Users choose other ids, such as those of a batch's lines, and these may end like that of a rest.
+        return first
+    try:
+        rest = (await read_saga(client, rest_of(first.id))).as_report()
+    except SagaNotFound:
+        return first
+    state, left = first.state, rest.residuals
+    if rest.state in {SagaState.OPEN, SagaState.COMMITTED} and state is not SagaState.COMMITTED:
+        tools = await tools_for(client, rest.id)
+        left = tuple(
+            _as_residual(step)
+            for step in rest.steps
+            if tools.named(step.tool).effect is not Effect.READ and step.outcome is not Outcome.REFUSED
+            if step.compensation is Compensation.NONE and not step.repeated
+        )
+    elif was_revoked(rest) and state is SagaState.COMMITTED:
+        state = SagaState.PARTLY_COMPENSATED
+    elif rest.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
+        state = SagaState.NEEDS_ATTENTION
+    cause = None if state is SagaState.COMMITTED else rest.cause or first.cause
+    both = {"steps": (*first.steps, *rest.steps), "residuals": (*first.residuals, *left)}
+    return first.model_copy(update={"state": state, "cause": cause, **both})
+
+
+def _as_residual(step: StepReport) -> Residual:
+    is_done = step.outcome is Outcome.DONE
+    message = f"{step.tool} {'had' if is_done else 'may have had'} its effect"
+    status = ResidualStatus.IN_EFFECT if is_done else ResidualStatus.IN_DOUBT
+    return Residual(step_no=step.no, key=step.key, tool=step.tool, message=message, status=status)
 
 
 @dataclass

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast, get_args
 from uuid import UUID
@@ -248,6 +248,12 @@ class StepCall:
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
         if entry.pivots and not entry.done:
             self._check_pivot()
+        if not (entry.done or self._is_read) and (skipped := transaction.memo.skipped_for_good(entry)):
+            raise PolicyRefused(
+                REPEAT,
+                f"it could not be undone, and this part of the run has had another effect before: {skipped.shown}. "
+                "Code that runs again must first repeat its calls, with the same arguments",
+            )
         checked = transaction.reads.with_id_checks(self._tool, args) if self._by_model else self._tool
         details = CallDetails(
             identity=entry.identity,
@@ -467,9 +473,9 @@ def _recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Jso
     if invocation.tool.definition.on_worker or has_json_schema:
         args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given), dry_run=dry_run)
     else:
-        fields = tool.args.model_fields
+        known = tool.args.model_fields
         args = tool.args.model_construct(
-            **{name: given[name] for name in fields if name in given and given[name] is not fields[name].default}
+            **{name: given[name] for name in known if name in given and given[name] is not known[name].default}
         )
     recorded = stored_arguments(args)
     if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
@@ -492,10 +498,10 @@ def _state_read_by(invocation: Invocation) -> dict[str, str]:
     """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
     values: dict[str, object] = {}
     parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
-    fields: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
+    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
     for name, value in invocation.arguments.items():
         annotated = get_args(parameters[name].annotation) if name in parameters else ()
-        for mark in (*annotated, *(fields[name].metadata if name in fields else ()), value):
+        for mark in (*annotated, *(schema[name].metadata if name in schema else ()), value):
             state: Any = cast("Any", mark).state if isinstance(mark, ToolRuntime) else value
             if isinstance(mark, InjectedState) and mark.field:
                 values[mark.field] = value
@@ -511,6 +517,11 @@ def _state_read_by(invocation: Invocation) -> dict[str, str]:
 def _as_data(value: object) -> object:
     if isinstance(value, AbstractSet):
         return sorted(map(str, cast("AbstractSet[object]", value)))
+    # By fields, so that the sets among them are sorted too.
+    if isinstance(value, BaseModel):
+        return dict(value)
+    if is_dataclass(value):
+        return {each.name: getattr(value, each.name) for each in fields(value)}
     if isinstance(value, Iterator):
         raise TypeError("reading it would use it up")
     return to_jsonable_python(value, bytes_mode="base64")

@@ -20,7 +20,7 @@ from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.remote import Decisions, RemoteSaga
-from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
+from countermand.agents.calls.repeats import FirstOutcome, Remains, claim, report_of_run
 from countermand.saga.driven.messages import OpenTransaction, Pause
 from countermand.saga.model.errors import (
     CountermandError,
@@ -31,6 +31,7 @@ from countermand.saga.model.errors import (
     ToolDeclarationError,
     ToolRefused,
 )
+from countermand.saga.model.ids import RUN
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
@@ -40,7 +41,6 @@ from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.limits import Carried, SessionState, check_complete
-from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import Definition
@@ -180,7 +180,7 @@ class Transaction:
         self.engine, self.options, self.memo, self.reads = engine, options, CallMemo(), Reads()
         self._lease, self._resume_within = lease, resume_within
         self.state: Running | Finished = Running()
-        self.remote = self.saga(f"run-{uuid.uuid4().hex}")
+        self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.earlier, self.carried = SessionState(), Carried()
         self.unfinished: set[object] = set()
         self.threads: dict[object, Reader] = {}
@@ -381,14 +381,8 @@ class Transaction:
                 await thread.learn(replace(finished, failure=failure), caller)
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
-        if self.memo.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
-            report = await self._resumed_saga(cause or (report and report.cause))
-            self.state = await self._finished(report)
-        elif self.memo.finishes and report is not None:
-            # The effects of both sagas remain.
-            stopped = (await read_saga(await self.engine.client(), self.memo.finishes)).as_report()
-            both = {"steps": (*stopped.steps, *report.steps), "residuals": (*stopped.residuals, *report.residuals)}
-            self.state = replace(finished, report=report.model_copy(update=both))
+        if self.memo.finishes:
+            self.state = await self._finished(await self._end_first_part(cause or (report and report.cause)))
         return self.state
 
     async def _finished(self, report: SagaReport | None) -> Finished:
@@ -398,11 +392,11 @@ class Transaction:
             logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
         return Finished(self.state.failure, report)
 
-    async def _resumed_saga(self, cause: Cause | None) -> SagaReport:
-        """Commit the saga that this one ``finishes`` unless there is a ``cause`` against it, and return its report."""
-        stopped = self.saga(self.memo.finishes)
-        report = None if cause else await stopped.finish_by(self.remote.id)
-        report = report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
+    async def _end_first_part(self, cause: Cause | None) -> SagaReport:
+        """Commit the saga that this one ``finishes`` unless there is a ``cause`` against it; report both as one."""
+        if cause is None:
+            await self.saga(self.memo.finishes).finish_by(self.remote.id)
+        report = await report_of_run(await self.engine.client(), self.memo.finishes)
         return report.model_copy(update={"cause": cause}) if cause and report.cause else report
 
     async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:

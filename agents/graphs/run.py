@@ -48,6 +48,7 @@ from countermand.agents.graphs.threads import (
 )
 from countermand.saga.driven.messages import Pause
 from countermand.saga.model.errors import CountermandError, PolicyRefused
+from countermand.saga.model.ids import RUN
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -149,7 +150,7 @@ class Run:
             spent.pop(origin.stamp.saga, None)
             transaction.earlier = transaction.earlier.merged(SessionState(spent=tuple(chain(*spent.values()))))
         if origin and fork.starts_over:
-            origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"run-{uuid.uuid4().hex}"}))
+            origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"{RUN}{uuid.uuid4().hex}"}))
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()

@@ -25,6 +25,7 @@ from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
 from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.repeats import report_of_run, rest_of
 from countermand.agents.calls.step import is_for_pending
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.driven.messages import Ended, Progress
@@ -362,6 +363,9 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
             )
         transaction.remote = transaction.remote if transaction.remote.started else transaction.saga(stamp.saga)
     elif progress.ended is None:
+        if stamp.finishes and not _is_intact((await read_saga(client, stamp.finishes)).as_report()):
+            await remote.end(Cause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part"))
+            raise SagaRolledBack(await report_of_run(client, stamp.finishes))
         await _adopt(transaction, remote, progress)
     else:
         return await _resume_ended(transaction, origin, progress, progress.ended)
@@ -382,7 +386,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
     if can_go_forward(report) and _has_made_all(progress):
         # With a derived id, runs that resume it at the same time share their calls.
-        rest = transaction.saga(f"{stamp.saga}-rest")
+        rest = transaction.saga(rest_of(stamp.saga))
         if await rest.progress() is not None:
             return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
         transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
@@ -391,13 +395,17 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         transaction.continue_for(progress.principal)
         return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})
     if stamp.finishes:
-        raise SagaRolledBack((await read_saga(await transaction.engine.client(), stamp.finishes)).as_report())
+        raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))
     if not (undid_nothing(report) or _precedes_calls(origin, progress)):
         if transaction.remote.started:
             raise SagaRolledBack(report)
         transaction.remote = transaction.saga(stamp.saga)
         transaction.remote.ended = ended.model_copy(update={"report": report})
     return stamp
+
+
+def _is_intact(stopped: SagaReport) -> bool:
+    return stopped.state is SagaState.COMMITTED or can_go_forward(stopped)
 
 
 def _within(origin: Origin, **sagas: str) -> Origin:

@@ -25,6 +25,7 @@ from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blo
 from countermand.agents.calls.engine import ToolActivities
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.recorder import Recorder
+from countermand.agents.calls.repeats import report_of_run
 from countermand.agents.calls.transaction import (
     Check,
     OnFork,
@@ -50,7 +51,7 @@ from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
-from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
 
@@ -432,7 +433,7 @@ class Countermand:
         Raises:
             CountermandError: No saga has this id.
         """
-        return (await read_saga(await self.client(), saga_id)).as_report()
+        return await report_of_run(await self.client(), saga_id)
 
     async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
@@ -533,7 +534,7 @@ class Countermand:
         origin = await thread.origin(caller)
         with suppress(SagaNotFound):
             saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
-            return (await read_saga(await self._running_engine().client(), saga_id)).as_report() if saga_id else None
+            return await report_of_run(await self._running_engine().client(), saga_id) if saga_id else None
         return None
 
     def _running_engine(self) -> ApplicationEngine:

@@ -40,6 +40,9 @@ LIMITS = "limits/"
 REQUEST = "request/"
 """``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""
 
+RUN = "run-"
+"""``run-<random>`` is the saga of a graph's run, or of a block, without an idempotency key."""
+
 SWARM_QUEUE = "-swarm"
 """Ends the name of the task queue on which an application runs its batches."""
 

@@ -17,6 +17,9 @@ from countermand.tools.functions import Function
 
 _by_name: dict[str, dict[object, AnyTool]] = {}
 
+_MODULES = sys.modules
+"""Kept here, because a workflow's sandbox replaces ``sys.modules``."""
+
 
 def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
     """Register a tool, unless it was created for one request: its undo may hold that user's account."""
@@ -47,7 +50,7 @@ def tools() -> dict[str, AnyTool]:
 
 def namesakes(name: str) -> list[AnyTool]:
     """Return the registered tools with this name, or else the tool in the ``__main__`` global of that name."""
-    of_script = getattr(vars(sys.modules["__main__"]).get(name), "declaration", None)
+    of_script = getattr(vars(_MODULES["__main__"]).get(name), "declaration", None)
     is_declared = isinstance(of_script, Tool) and of_script.name == name
     return list(_by_name.get(name, {}).values()) or ([cast("AnyTool", of_script)] if is_declared else [])
 

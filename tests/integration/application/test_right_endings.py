@@ -14,6 +14,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command, RetryPolicy
 from typing_extensions import override
 
 from countermand import (
@@ -24,6 +25,7 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     abort_transaction,
+    compensable,
     irreversible,
 )
 from countermand.operations import Choice, Decision, NoSuchResidual, decide
@@ -156,7 +158,8 @@ def test_a_run_that_failed_after_its_pivot_is_resumed_to_its_end(
     stopped.model.script = ["book:a", "mail:a", *rest]
     result = stopped.agent.invoke(None, THREAD)
     assert (result["messages"][-1].text, desk.booked, post.sent) == ("Done.", ["a", "b"][: 1 + len(rest)], ["a"])
-    assert sagas.lookup(stopped.saga_id).state is SagaState.COMMITTED
+    report = sagas.lookup(stopped.saga_id)
+    assert (report, report.state, len(report.steps)) == (sagas.report(result), SagaState.COMMITTED, 2 + len(rest))
     stopped.model.script = ["mail:a"]
     assert "stopped" not in str(stopped.agent.invoke(GO, THREAD)["messages"])
     assert post.sent == ["a", "a"]
@@ -220,6 +223,68 @@ def test_a_second_failure_still_reports_what_remains(stopped: Stopped, desk: Des
         with pytest.raises(SagaRolledBack, match="needs_attention") as failed:
             stopped.agent.invoke(None, THREAD)
         assert (failed.value.report.id, desk.booked) == (stopped.saga_id, ["a"])
+
+
+def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, stopped: Stopped, post: Mail) -> None:
+    stopped.model.script = ["book:a", "mail:a", "mail:b", "!"]
+    reports: list[SagaReport | None] = []
+    for _ in range(2):
+        with pytest.raises(SagaRolledBack) as failed:
+            stopped.agent.invoke(None, THREAD)
+        reports.append(failed.value.report)
+    reports += [sagas.thread_report(stopped.agent, THREAD), sagas.lookup(stopped.saga_id)]
+    left = [report and sorted(residual.tool for residual in report.residuals) for report in reports]
+    assert (post.sent, left) == (["a", "b"], 4 * [["book", "mail", "mail"]])
+
+
+async def test_a_run_is_not_continued_once_an_operator_has_undone_a_part(
+    sagas: Countermand, desk: Desk, post: Mail
+) -> None:
+    @compensable(undo=desk.cancel, approval="always")
+    def ship(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    model = Scripted(script=["book:a", "mail:a", "!"])
+    agent = sagas.wrap(create_agent(model, [desk.book, post.tool(), ship], checkpointer=InMemorySaver()))
+    with pytest.raises(SagaRolledBack) as failed:
+        await agent.ainvoke(GO, THREAD)
+    model.script = ["book:a", "mail:a", "book:box", "ship:parcel"]
+    await agent.ainvoke(None, THREAD)
+    waiting = await sagas.alookup(failed.value.report.id)
+    await decide(await sagas.client(), waiting.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
+
+    with pytest.raises(SagaRolledBack, match="an operator has undone") as failed:
+        await agent.ainvoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+
+    assert sorted(residual.tool for residual in waiting.residuals) == ["book", "book", "mail"]
+    assert (desk.made, desk.booked) == (["a", "box"], [])
+    assert [residual.tool for residual in failed.value.report.residuals] == ["mail"]
+
+
+@pytest.mark.parametrize("again", ["retried", "resumed"])
+@pytest.mark.parametrize("varies", ["mail", "book", "book after mail"])
+def test_code_that_runs_again_with_other_arguments_has_no_second_final_effect(
+    sagas: Countermand, desk: Desk, post: Mail, again: str, varies: str
+) -> None:
+    mail, attempts = post.tool(), iter("12")
+
+    def order(_state: object) -> None:
+        attempt = next(attempts)
+        if varies == "book after mail":
+            mail("receipt")
+        desk.book(attempt if "book" in varies else "flight")
+        mail(attempt if varies == "mail" else "thanks")
+        if attempt == "1":
+            raise ConnectionError
+
+    retries = RetryPolicy(initial_interval=0.01, jitter=False, max_attempts=2 if again == "retried" else 1)
+    graph = sagas.wrap(chain(order, checkpointer=InMemorySaver(), retry_policy=retries))
+    with pytest.raises(SagaRolledBack):
+        graph.invoke(GO, THREAD)
+    with pytest.raises(SagaRolledBack):
+        graph.invoke(None, THREAD)
+
+    assert (len(desk.made), len(post.sent)) == (1, 1 + (varies == "book after mail"))
 
 
 def test_only_its_principal_resumes_a_stopped_run(sagas: Countermand, stopped: Stopped) -> None:

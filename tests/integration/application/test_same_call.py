@@ -102,6 +102,24 @@ def test_an_approval_holds_for_the_same_state(sagas: Countermand, desk: Desk) ->
     assert desk.booked == ["lamp"]
 
 
+class Customer(BaseModel):
+    groups: set[int]
+
+
+def test_the_order_within_a_set_is_no_change_of_the_state(sagas: Countermand, desk: Desk) -> None:
+    class WithCustomer(Shop):
+        customer: Customer
+
+    tools, (one, same) = [checkout_at(desk, approval="always")], (Customer(groups={*ids}) for ids in ([0, 8], [8, 0]))
+    model = Scripted(script=["checkout:"])
+    agent: Any = sagas.wrap(create_agent(model, tools, state_schema=WithCustomer, checkpointer=InMemorySaver()))
+    agent.invoke({**LAMP, "customer": one}, THREAD)
+
+    agent.invoke(Command(resume=APPROVE, update={"customer": same}), THREAD)
+
+    assert (desk.booked, [*one.groups] == [*same.groups]) == (["lamp"], False)
+
+
 def test_a_state_may_hold_what_is_not_data(sagas: Countermand, desk: Desk) -> None:
     class Connected(Shop):
         connection: Any

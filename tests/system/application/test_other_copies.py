@@ -166,3 +166,20 @@ def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -
     shop.run("shop.py", "stall")
 
     assert shop.stock == (9, 10)
+
+
+def test_a_tool_that_a_factory_has_made_in_a_script_is_revoked(shop: Shop) -> None:
+    factory = """
+def tool_for(change):
+    @compensable(undo=lambda amount: change(amount))
+    def from_factory(amount: int) -> None:
+        change(-amount)
+    return from_factory
+
+from_factory = tool_for(add)
+"""
+    shop.code.write_text(APP.replace("@dataclass", f"{factory}\n@dataclass"))
+    saga_id = shop.run("shop.py", "from_factory")
+    taken = shop.stock
+
+    assert (taken, shop.run("shop.py", "revoke", saga_id), shop.stock) == ((5, 10), "compensated", (10, 10))
