@@ -180,7 +180,7 @@ def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callback
             if name in injected and parameter.default is not parameter.empty:
                 raise ToolDeclarationError(
                     f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: remove that parameter "
-                    "from them; for the user, add the parameter 'principal'"
+                    "from them; for the user, take 'principal'"
                 )
 
 
