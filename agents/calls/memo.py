@@ -59,6 +59,7 @@ class Entry(BaseModel):
         may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
+        retried_at: If a retry has made it through a ``@task``, the length of the retried task's position; else 0.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
@@ -81,6 +82,7 @@ class Entry(BaseModel):
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
     skips: tuple[str, ...] = ()
+    retried_at: int = 0
     interrupts: int = 0
     pivots: bool = False
     done: bool = False
@@ -153,6 +155,7 @@ class CallMemo:
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
+        self._retried: set[Position] = set()
         self._sent: JsonObject = {}
         self._sent_entries: dict[str, tuple[object, ...]] = {}
         self._writer, self._requests = uuid.uuid4().hex[:8], 0
@@ -251,13 +254,16 @@ class CallMemo:
         parent, task = position[:-1], position[-1]
         with self._lock:
             self._failed_tasks.discard(position)
+            (self._retried.add if retried else self._retried.discard)(position)
             for entry in self._within(parent, task.graph, from_step=task.step):
                 level, *below = entry.position[len(parent) :]
                 # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
                 again = level == task and (not below or below[0].graph.startswith(DETACHED))
                 entry.released |= again or level.step > task.step
-                if retried and level == task and below and below[0].graph != CALLED:
-                    # A retry may run its subgraphs under other names.
+                # A retry runs its subgraphs under other names, and each ``@task`` again, even one that has finished.
+                if retried and level == task and below and below[0].graph == CALLED:
+                    entry.released = True
+                elif retried and level == task and below:
                     self._failed.add((position, below[0].graph))
 
     def task_failed(self, position: Position) -> None:
@@ -314,15 +320,30 @@ class CallMemo:
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
             # Only a run that has yet to repeat the ``undo_to`` gets the result of a call that is undone.
             same = [entry for entry in same if not entry.undone_by or self._has_forgotten_undo(entry)]
-            repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
+            repeated = [
+                entry
+                for entry in same
+                if self._is_loose(entry) or (only_call and entry.position == position) or self._resumes(entry, position)
+            ]
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
                 if entry.position != position:
                     entry.questions, entry.answered, entry.interrupts = {}, True, 0
                 entry.position, entry.released, entry.running = position, False, True
                 entry.superseded, entry.made = False, datetime.now(UTC)
-                return entry
-            return self._add(position, tool, args, by_model=by_model)
+            else:
+                entry = self._add(position, tool, args, by_model=by_model)
+            called = (depth for depth, level in enumerate(position) if level.graph == CALLED)
+            entry.retried_at = next((depth for depth in called if position[:depth] in self._retried), 0)
+            return entry
+
+    def _resumes(self, entry: Entry, position: Position) -> bool:
+        """Whether a call at this position belongs to a resumed task, whose retry has made the entry's call.
+
+        LangGraph stores the results of a retry's ``@task`` calls under other ids, so a resumed run may make them again.
+        """
+        retried = entry.position[: entry.retried_at]
+        return bool(retried) and position[: len(retried)] == retried and retried not in self._retried
 
     def abandon_after(self, graph: str, step: int) -> None:
         """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""

@@ -79,6 +79,8 @@ class Task:
     Attributes:
         questions: None if it can't be interrupted.
         only_call: The tool for whose single call the task exists.
+        outer: The execution within which it runs, if any.
+        is_retried: Whether another attempt has taken its place.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
     """
@@ -87,8 +89,15 @@ class Task:
     questions: Questions | None = None
     only_call: str | None = None
     messages: Sequence[object] = ()
+    outer: "Task | None" = None
+    is_retried: bool = False
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
+
+    @property
+    def is_left_over(self) -> bool:
+        """Whether an attempt that has failed has started it. LangGraph lets such a ``@task`` run on."""
+        return self.is_retried or (self.outer is not None and self.outer.is_left_over)
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
@@ -110,6 +119,8 @@ class StepCall:
         self, transaction: Transaction, task: Task, invocation: Invocation, args: JsonObject, *, excused: bool
     ) -> None:
         transaction.check_open()
+        if task.is_left_over:
+            raise ToolRefused(f"{invocation.tool.name} was not called, because a retry has replaced its task")
         self._transaction, self._task, self._invocation = transaction, task, invocation
         self._tool, call_id = invocation.tool.declaration, invocation.call_id
         self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]

@@ -244,7 +244,8 @@ class TaskWatcher(GraphCallbackHandler):
         if self.renumbered is not None:
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
-        earlier = self._executions.get(task_id)
+        if earlier := self._executions.get(task_id):
+            earlier.task.is_retried = True
         self._memo.task_started(position, retried=earlier is not None)
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
@@ -252,7 +253,9 @@ class TaskWatcher(GraphCallbackHandler):
         if self.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
         questions = Questions(self._memo, task_id) if graph.resumable else None
-        self._tasks[task_id] = task = Task(position, questions, _only_call(inputs), graph.messages)
+        self._tasks[task_id] = task = Task(
+            position, questions, _only_call(inputs), graph.messages, outer and outer.task
+        )
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
         self._executions[task_id] = _Execution(task, graph, node, run_id, first)
         return self._executions[task_id]

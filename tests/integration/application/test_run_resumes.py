@@ -214,3 +214,63 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
             await agent.ainvoke(YES, THREAD)
 
     assert "Undone: book" in agent.get_state(THREAD).values["messages"][-1].text
+
+
+@pytest.mark.parametrize("fails", ["after the task", "within the task", "before the task"])
+@pytest.mark.parametrize("asks", [False, True])
+def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: Desk, fails: str, asks: bool) -> None:
+    outages = [ConnectionError()]
+
+    def fail_once(where: str) -> None:
+        if where == fails and outages:
+            raise outages.pop()
+
+    @task
+    def look_up() -> None:
+        pass
+
+    @task
+    def book_seats() -> None:
+        desk.book("seat")
+        desk.book("seat")
+        fail_once("within the task")
+
+    @entrypoint(checkpointer=InMemorySaver(), retry_policy=AT_ONCE)
+    def trip(_given: object) -> None:
+        look_up().result()
+        fail_once("before the task")
+        book_seats().result()
+        fail_once("after the task")
+        if asks:
+            interrupt("more?")
+
+    graph = sagas.wrap(trip)
+    for given in [GO, YES] if asks else [GO]:
+        graph.invoke(given, THREAD)
+
+    assert (outages, desk.made, desk.booked) == ([], ["seat", "seat"], ["seat", "seat"])
+
+
+async def test_a_task_that_a_failed_attempt_has_left_running_has_no_effect(sagas: Countermand, desk: Desk) -> None:
+    attempts, started, booked = count(), asyncio.Event(), asyncio.Event()
+    tasks: list[asyncio.Future[None]] = []
+
+    @task
+    async def book_seat(attempt: int) -> None:
+        if attempt == 0:
+            started.set()
+            await booked.wait()
+        await desk.book.ainvoke({"what": "seat"})
+        booked.set()
+
+    @entrypoint(retry_policy=AT_ONCE)
+    async def trip(_given: object) -> None:
+        tasks.append(asyncio.ensure_future(book_seat(attempt := next(attempts))))
+        if attempt == 0:
+            await started.wait()
+            raise ConnectionError
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    await sagas.wrap(trip).ainvoke(GO)
+
+    assert (desk.made, desk.booked) == (["seat"], ["seat"])
