@@ -13,7 +13,11 @@ from tests.system.crash.testbed import CrashTestbed, elapse
 
 
 async def disrupt_all(testbed: CrashTestbed, disruption: Disruption, seconds: float) -> None:
-    """Disrupt the servers that all orders share, and restore them; ``seconds`` is how long a cut or a stop lasts."""
+    """Disrupt the servers that all orders share, and restore them; ``seconds`` is how long a cut or a stop lasts.
+
+    Raises:
+        NotHeld: There was no connection to cut, as when the worker still avoids Redis after the last cut.
+    """
     match disruption:
         case Disruption.KILL_WORKER:
             await testbed.kill(testbed.worker)
@@ -39,9 +43,11 @@ async def disrupt_all(testbed: CrashTestbed, disruption: Disruption, seconds: fl
 
 
 async def _cut(proxy: TcpProxy, seconds: float) -> None:
-    assert proxy.cut() > 0
+    connections = proxy.cut()
     await elapse(seconds)
     proxy.heal()
+    if not connections:
+        raise NotHeld
 
 
 async def disrupt_one(testbed: CrashTestbed, held: Held) -> None:

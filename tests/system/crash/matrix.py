@@ -109,7 +109,10 @@ async def _disrupt(testbed: CrashTestbed, held: list[Held]) -> list[Held]:
     results = await asyncio.gather(*(_is_held(testbed, one, single=disruption in SINGLE_ORDER) for one in held))
     disrupted = [one for one, counts in zip(held, results, strict=True) if counts]
     if disruption not in SINGLE_ORDER and disrupted:
-        await disrupt_all(testbed, disruption, held[0].draw.uniform(0.5, 2.0))
+        try:
+            await disrupt_all(testbed, disruption, held[0].draw.uniform(0.5, 2.0))
+        except NotHeld:
+            return []
     return disrupted
 
 
