@@ -10,6 +10,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from typing_extensions import override
 
-from countermand import Countermand, Guarantees, StepContext, Team, ToolRefused, compensable
+from countermand import Countermand, Execution, Guarantees, StepContext, Team, ToolRefused, compensable
 from tests.support.own_graphs import Scripted
 
 KINDS = ("agent", "supervisor", "deep")
@@ -57,7 +58,8 @@ def _book(order: str, what: str, key: str) -> str:
 _KEYED = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
-@compensable(undo=cancel, guarantees=_KEYED)
+# A call is held while a test brings its other orders to their points, which takes long on a busy machine.
+@compensable(undo=cancel, guarantees=_KEYED, execution=Execution(timeout=timedelta(minutes=5)))
 def book(order: str, what: str, idempotency_key: str) -> str:
     """Book something."""
     return _book(order, what, idempotency_key)
