@@ -342,8 +342,11 @@ class CallMemo:
 
         LangGraph stores the results of a retry's ``@task`` calls under other ids, so a resumed run may make them again.
         """
-        retried = entry.position[: entry.retried_at]
-        return bool(retried) and position[: len(retried)] == retried and retried not in self._retried
+        depth = entry.retried_at
+        if not 0 < depth < len(position) or position[:depth] != entry.position[:depth]:
+            return False
+        name, its_name = (each[depth].path.partition("[")[0] for each in (position, entry.position))
+        return name == its_name and position[:depth] not in self._retried
 
     def abandon_after(self, graph: str, step: int) -> None:
         """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""

@@ -10,6 +10,7 @@ from countermand.agents.calls.engine import Engine
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import parse_key
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Compensation, SagaReport, SagaState, was_revoked
 from countermand.saga.model.types import JsonObject
@@ -25,14 +26,16 @@ def describe_call(tool: str, args: JsonObject) -> str:
 
 async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False) -> str:
     """The outcome of a saga that did not commit, for a customer. Its calls' arguments are read from the history."""
-    calls = {step.no: step.tool for step in report.steps}
+    calls = {step.key: step.tool for step in report.steps}
     if report.residuals or any(step.compensation is Compensation.DONE for step in report.steps):
         with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
-            steps = await all_steps(await engine.client(), report.id)
-            calls |= {step.call.step_no: describe_call(step.tool, step.args) for step in steps}
-    undone = ", ".join(calls[step.no] for step in report.steps if step.compensation is Compensation.DONE)
+            # The report of a continued run has the steps of two sagas.
+            for saga_id in {key.saga_id for key in map(parse_key, calls) if key}:
+                steps = await all_steps(await engine.client(), saga_id)
+                calls |= {step.call.step_key: describe_call(step.tool, step.args) for step in steps}
+    undone = ", ".join(calls[step.key] for step in report.steps if step.compensation is Compensation.DONE)
     residuals = [residual.for_customer() for residual in report.residuals]
-    left = "; ".join(f"{calls.get(each.step_no, each.tool)}: {each.message}" for each in residuals) or "its effects"
+    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
     uncovered = report.cause.uncovered if report.cause else ""
     ending = {
         SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",

@@ -521,20 +521,22 @@ def _state_read_by(invocation: Invocation) -> dict[str, str]:
     digests: dict[str, str] = {}
     for name in values.keys() - _CHANGES_IN_A_REPEAT:
         with suppress(TypeError, ValueError, RuntimeError):  # It is no data, but a connection or the like.
-            digests[str(name)] = digest(json.dumps(values[name], sort_keys=True, default=_as_data))[-8:]
+            digests[str(name)] = digest(json.dumps(_as_data(values[name]), sort_keys=True))[-8:]
     return digests
 
 
-def _as_data(value: object) -> object:
-    if isinstance(value, AbstractSet):
-        return sorted(map(str, cast("AbstractSet[object]", value)))
-    # By fields, so that the sets among them are sorted too.
-    if isinstance(value, BaseModel):
-        return dict(value)
-    if is_dataclass(value):
-        return {each.name: getattr(value, each.name) for each in fields(value)}
+def _as_data(value: Any) -> object:  # noqa: ANN401 - whatever a state holds
+    """A value as JSON that is the same in every process, although the order within a set is not."""
     if isinstance(value, Iterator):
         raise TypeError("reading it would use it up")
+    if is_dataclass(type(value)):
+        value = {each.name: getattr(value, each.name) for each in fields(value)}
+    if isinstance(value, BaseModel | Mapping):
+        return {str(key): _as_data(each) for key, each in dict(cast("Any", value)).items()}
+    if isinstance(value, AbstractSet):
+        return sorted(map(str, cast("AbstractSet[object]", value)))
+    if isinstance(value, list | tuple):
+        return [_as_data(each) for each in cast("Sequence[object]", value)]
     return to_jsonable_python(value, bytes_mode="base64")
 
 

@@ -160,7 +160,7 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
     graph, _ = stopped_past_its_pivot(sagas, desk, rest, policy=policy)
 
     if last == "ship":
-        assert sagas.report(graph.invoke(None, THREAD)).state is SagaState.COMMITTED
+        assert graph.invoke(None, THREAD).report.state is SagaState.COMMITTED
     else:
         with pytest.raises(SagaRolledBack, match="first call ship_parcel"):
             graph.invoke(None, THREAD)
@@ -180,7 +180,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
             deliver("another order")
 
     graph, _ = stopped_past_its_pivot(sagas, desk, rest, on_refusal="continue")
-    report = sagas.report(graph.invoke(None, THREAD))
+    report = graph.invoke(None, THREAD).report
 
     with pytest.raises(CountermandError, match="was completed after it had stopped"):
         sagas.revoke(report.id, by="ada", reason="cancelled")

@@ -223,6 +223,8 @@ def test_a_second_failure_still_reports_what_remains(stopped: Stopped, desk: Des
         with pytest.raises(SagaRolledBack, match="needs_attention") as failed:
             stopped.agent.invoke(None, THREAD)
         assert (failed.value.report.id, desk.booked) == (stopped.saga_id, ["a"])
+        if last:
+            assert "Undone: book(what='b'). Not undone, and left to a person: " in failed.value.__notes__[-1]
 
 
 def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, stopped: Stopped, post: Mail) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from datetime import timedelta
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware, wrap_tool_call
@@ -244,7 +244,7 @@ def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: D
         if asks:
             interrupt("more?")
 
-    graph = sagas.wrap(trip)
+    graph = cast("Any", sagas.wrap(trip))
     for given in [GO, YES] if asks else [GO]:
         graph.invoke(given, THREAD)
 
