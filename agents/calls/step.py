@@ -529,7 +529,7 @@ def _as_data(value: Any) -> object:  # noqa: ANN401 - whatever a state holds
     """A value as JSON that is the same in every process, although the order within a set is not."""
     if isinstance(value, Iterator):
         raise TypeError("reading it would use it up")
-    if is_dataclass(type(value)):
+    if is_dataclass(value) and not isinstance(value, type):
         value = {each.name: getattr(value, each.name) for each in fields(value)}
     if isinstance(value, BaseModel | Mapping):
         return {str(key): _as_data(each) for key, each in dict(cast("Any", value)).items()}
