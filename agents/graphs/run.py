@@ -306,7 +306,7 @@ class Run:
     async def _check_session(self, thread: Thread, caller: Caller) -> None:
         """Keep the run from committing if it exceeds the session's limit together with the runs that overlap with it.
 
-        Each run looks after its last call and checkpoint, so the later of two sees all that the other has spent.
+        A run checks this once its last call and checkpoint are done, so the later of two sees all the other has spent.
         """
         transaction, decision = self.transaction, self.transaction.memo.decision
         spent = await spent_on(thread, transaction, caller, since=self._since)

@@ -1,9 +1,25 @@
-"""Sample contexts, as written by a turn."""
+"""The context of a conversation: a sample, and that of a real session."""
 
+from temporalio.client import Client
+
+from countermand.agents.conversation.state import TurnState
+from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.values import Context
+from countermand.testing import until
 
 KEY = "cm:{default/s1}:ctx:2"
 
 
 def context(version: int = 1, *, text: str = "hello", session: str = "s1", tenant: str = "default") -> Context:
     return Context(tenant=tenant, session=session, version=version, messages=({"type": "human", "content": text},))
+
+
+async def settled_context(client: Client, session: str) -> Context:
+    """Wait until a session has taken in its last turn, which it learns of a moment after the turn's caller does."""
+    handle = client.get_workflow_handle(session)
+
+    async def has_ended() -> bool:
+        return (await handle.query(ChatSession.status)).turns[-1].state is TurnState.ENDED
+
+    await until(has_ended)
+    return await handle.query(ChatSession.context)

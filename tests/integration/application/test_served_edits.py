@@ -14,9 +14,9 @@ from countermand import Agent, Countermand, Team, irreversible
 from countermand.agents import TurnResult
 from countermand.agents.conversation.client import Chat, Editing, NotEditable
 from countermand.agents.conversation.state import Say
-from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
+from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Obedient
 
 
@@ -44,6 +44,7 @@ async def chat_with(sagas: Countermand, team: Team, *texts: str) -> Chat:
     session = uuid.uuid4().hex
     for text in texts:
         await sagas.chat(team, session=session).asay(text)
+    await settled_context(await sagas.client(), session)
     return Chat(client=await sagas.client(), task_queue=sagas.task_queue, session=session, model="", team=team)
 
 
@@ -72,7 +73,7 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
 
     assert (first, desk.booked, desk.cancelled) == (repeat, ["Paris", "flight"], [2, 1])
     assert first.text == "['flight'] flight | I have withdrawn some messages. What is left of them?"
-    assert "Dear Ada" in str(await chat.client.get_workflow_handle(chat.session).query(ChatSession.context))
+    assert "Dear Ada" in str(await settled_context(chat.client, chat.session))
     with pytest.raises(NotEditable, match="was replaced"):
         await edit(chat, 3, "Dear Bob")
 
@@ -94,6 +95,6 @@ async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, de
 
     assert (await edit(chat, 2, "book:Paris commit:")).ending == "committed"
 
-    context = str(await chat.client.get_workflow_handle(chat.session).query(ChatSession.context))
+    context = str(await settled_context(chat.client, chat.session))
     assert desk.booked == ["Paris"]
     assert ("book:flight" in context, "book:Rome" in context, "Undone, in this order" in context) == (True, False, True)

@@ -11,10 +11,10 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
 
 from countermand import Countermand, KeepOpenMiddleware, Principal, Team
-from countermand.agents.conversation.workflow import ChatSession
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
 from tests.integration.application.test_long_runs import Bank
+from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Obedient
 from tests.support.providers.slow_bank import awaited
 
@@ -58,7 +58,7 @@ async def test_silence_undoes_the_effects_and_the_state(sagas: Countermand, desk
     chat, client = sagas.chat(serve(sagas, desk.book, keep_open=timedelta(seconds=0.2))), await sagas.client()
     await client.get_workflow_handle((await chat.asay("book:flight")).saga.id).result()
 
-    assert "no reply came by" in str(await client.get_workflow_handle(chat.session).query(ChatSession.context))
+    assert "no reply came by" in str(await settled_context(client, chat.session))
     turn = await chat.asay("commit_transaction:")
     assert (turn.ending, turn.thread.values, desk.booked) == ("no_effect", {"runs": 1}, [])
     assert "Nothing is open" in turn.messages[1].text

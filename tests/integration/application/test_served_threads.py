@@ -25,7 +25,6 @@ from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, Trust, read_only
 from countermand.agents.calls.recorder import read_runs
-from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
 from countermand.runtime.audit_log import open_checkpoints, salts_location
@@ -34,6 +33,7 @@ from countermand.saga.audit.log import Salts
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
+from tests.support.contexts import settled_context
 from tests.support.own_graphs import Desk, Scripted, chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
@@ -84,7 +84,7 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
                 team = worker.serve(desk.agent(middleware=[count]), name="counter")
                 result = await worker.chat(team, session=session, principal=Principal(user=session)).asay("hello")
                 assert result.thread.values == {"shown": f"answer {turn}"}
-                context = await (await worker.client()).get_workflow_handle(session).query(ChatSession.context)
+                context = await settled_context(await worker.client(), session)
                 assert context.state == result.thread.values
                 assert await redis.redis.keys(f"*{session}*checkpoint*")
                 await redis.redis.flushall() if turn == 1 else None

@@ -6,6 +6,7 @@ import httpx2
 
 from countermand import Policy
 from countermand.tools import JsonObject
+from tests.support.contexts import settled_context
 from tests.support.servers.web_servers import with_policy
 from tests.support.servers.web_shop import Shop
 
@@ -18,7 +19,8 @@ async def test_a_customer_undoes_only_what_the_agent_would_undo_unasked(shop: Sh
     ):
         desk = replace(shop, served=served, http=http)
         await desk.say("order", served.order())
-        await desk.say("order", "yes")
+        session, _, _ = (await desk.say("order", "yes")).partition("/")
+        await settled_context(served.site.template.client, session)
         placed = await served.world.active_effects()
         edit: JsonObject = {"session": "order", "turn": 1, "newest": 2, "text": "hello"}
 

@@ -12,12 +12,12 @@ from countermand import SagaState
 from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
 from countermand.agents.context.session_cache import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.messages import TurnResult
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
 from order_desk.testing import WorldUnderTest
+from tests.support.contexts import settled_context
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import worker
@@ -137,8 +137,7 @@ async def test_a_shortened_conversation_is_still_found_in_the_cache(
         for turn in range(turns):
             await talk.say(f"{turn} {'x' * (MAX_TEXT - 10)}")
         counters = shared.cache.counters()
-        session = shared.env.client.get_workflow_handle_for(ChatSession.run, talk.chat.session)
-        context = await session.query(ChatSession.context)
+        context = await settled_context(shared.env.client, talk.chat.session)
 
     assert len(context.messages) < 1 + 2 * turns
     assert counters.hits_near == turns - 1

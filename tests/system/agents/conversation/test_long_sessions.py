@@ -12,6 +12,7 @@ from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
 from countermand.testing.env import Talk
 from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
+from tests.support.contexts import settled_context
 
 WORDS = "x" * 2_000
 MAX_RUN_BYTES = 4_000_000
@@ -62,7 +63,7 @@ async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_
     sizes = await sizes_of_runs(talk)
     assert len(sizes) == turns // per_run + 1
     assert max(sizes) < MAX_RUN_BYTES
-    context = await session_of(talk).query(ChatSession.context)
+    context = await settled_context(talk.chat.client, talk.chat.session)
     assert context.version == turns
     assert f"hello, number {turns} " in str(context.messages[-2]["content"])
     assert len(context.canonical) < MAX_CONVERSATION_BYTES + 10_000

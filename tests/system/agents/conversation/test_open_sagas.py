@@ -9,6 +9,7 @@ from countermand.agents import Ending
 from countermand.agents.conversation.client import TurnLost
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.testing.env import SagaEnv
+from tests.support.contexts import settled_context
 from tests.support.models.travel import DESK, PACK, TRAVEL
 from tests.support.providers.slow_bank import BOOKS, Books
 
@@ -43,7 +44,7 @@ async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv
     saga_id = (await talk.say("book_item:flight")).saga.id
     await saga_env.client.get_workflow_handle(saga_id).result()
 
-    context = await saga_env.client.get_workflow_handle(talk.chat.session).query(ChatSession.context)
+    context = await settled_context(saga_env.client, talk.chat.session)
     assert "Rolled back: no reply came by" in str(context.messages[-1])
     assert BOOKS[saga_id] == Books()
     assert (await talk.say("commit")).ending is Ending.NO_EFFECT
