@@ -266,6 +266,7 @@ class Cassette:
         self.path = path
         self._exchanges: list[Exchange] = []
         self._used: set[int] = set()
+        self._was_erased = False
         try:
             lines = path.read_text("utf-8").splitlines() if path.is_file() else []
         except UnicodeDecodeError as error:
@@ -309,10 +310,11 @@ class Cassette:
         """The exchanges that were not replayed since the cassette was opened."""
         return [exchange for number, exchange in enumerate(self._exchanges) if number not in self._used]
 
-    def erase(self) -> None:
-        """Delete all exchanges, to record them again."""
-        self._exchanges, self._used = [], set()
-        self.path.unlink(missing_ok=True)
+    def erase_once(self) -> None:
+        """Delete all exchanges, to record them again. Later calls do nothing, since several models may share a file."""
+        if not self._was_erased:
+            self._exchanges, self._used, self._was_erased = [], set(), True
+            self.path.unlink(missing_ok=True)
 
     def _describe_miss(self, messages: tuple[JsonObject, ...], tools: dict[str, str], volatile: str) -> str:
         if not self._exchanges:

@@ -33,10 +33,10 @@ def resolve_model(name: str, models: Models) -> BaseChatModel:
 
 def _cassette_model(name: CassetteName, models: Models) -> CassetteModel:
     cassette = cassette_at(name.path.absolute())
-    if name.mode is Mode.ALL:
-        cassette.erase()
     records = name.mode is Mode.ALL or (name.mode is Mode.ONCE and not name.path.is_file())
     live_model = resolve_model(name.model, models) if name.model and records else None
+    if name.mode is Mode.ALL:
+        cassette.erase_once()
     return CassetteModel(cassette=cassette, live_model=live_model, volatile=name.volatile.pattern)
 
 

@@ -110,11 +110,24 @@ def test_mode_once_records_only_a_missing_cassette(recorded: Path, provider: Cal
 
 def test_mode_all_records_again(recorded: Path, provider: Callable[[OpenAIServer], str]) -> None:
     with openai_server() as server:
-        ask(f"cassette:{recorded}?mode=all&model={provider(server)}", [HumanMessage("Hello")])
+        for text in ("Hello", "Goodbye"):
+            ask(f"cassette:{recorded}?mode=all&model={provider(server)}", [HumanMessage(text)])
 
-    assert server.requests == 1
-    assert len(recorded.read_text().splitlines()) == 1
-    assert "Hello" in recorded.read_text()
+    assert server.requests == 2
+    first, second = recorded.read_text().splitlines()
+    assert ("Hello" in first, "Goodbye" in second) == (True, True)
+
+
+def test_a_cassette_is_kept_if_the_model_to_record_is_unavailable(
+    recorded: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = recorded.read_text()
+    monkeypatch.setenv(ALLOW_REQUESTS, "0")
+
+    with pytest.raises(ModelUnavailable, match="not allowed"):
+        ask(f"cassette:{recorded}?mode=all&model=openai:gpt-test")
+
+    assert recorded.read_text() == before
 
 
 def test_an_exchange_that_is_not_replayed_is_unused(tmp_path: Path, provider: Callable[[OpenAIServer], str]) -> None:
