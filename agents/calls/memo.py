@@ -59,7 +59,6 @@ class Entry(BaseModel):
         may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
-        retried_at: If a retry has made it through a ``@task``, the length of the retried task's position; else 0.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
@@ -82,7 +81,6 @@ class Entry(BaseModel):
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
     skips: tuple[str, ...] = ()
-    retried_at: int = 0
     interrupts: int = 0
     pivots: bool = False
     done: bool = False
@@ -138,6 +136,7 @@ class _Runs(BaseModel):
     resumed_by: list[str] = []
     finishes: str = ""
     replays: bool = False
+    passed_over: dict[str, list[str]] = {}
 
 
 class CallMemo:
@@ -155,7 +154,7 @@ class CallMemo:
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
-        self._retried: set[Position] = set()
+        self._failed_children: dict[str, set[str]] = {}
         self._sent: JsonObject = {}
         self._sent_entries: dict[str, tuple[object, ...]] = {}
         self._writer, self._requests = uuid.uuid4().hex[:8], 0
@@ -254,7 +253,6 @@ class CallMemo:
         parent, task = position[:-1], position[-1]
         with self._lock:
             self._failed_tasks.discard(position)
-            (self._retried.add if retried else self._retried.discard)(position)
             for entry in self._within(parent, task.graph, from_step=task.step):
                 level, *below = entry.position[len(parent) :]
                 # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
@@ -262,7 +260,8 @@ class CallMemo:
                 entry.released |= again or level.step > task.step
                 # A retry runs its subgraphs under other names, and each ``@task`` again, even one that has finished.
                 if retried and level == task and below and below[0].graph == CALLED:
-                    entry.released = True
+                    # As a call of the retried task itself, it is not parallel to those of the new attempt.
+                    entry.position, entry.released = position, True
                 elif retried and level == task and below:
                     self._failed.add((position, below[0].graph))
 
@@ -270,6 +269,27 @@ class CallMemo:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
         with self._lock:
             self._failed_tasks.add(position)
+
+    def child_started(self, parent: str, child: str) -> None:
+        """Record that the task with the id ``parent`` runs a ``@task`` or a subgraph, or retries that ``@task``."""
+        with self._lock:
+            failed = self._failed_children.setdefault(parent, set())
+            failed.discard(child)
+            if passed_over := {*self._runs.passed_over.pop(parent, ()), *failed} - {child}:
+                self._runs.passed_over[parent] = sorted(passed_over)
+
+    def child_failed(self, parent: str, child: str) -> None:
+        """Record that a child of a task has failed. Does nothing for a task that has run no child."""
+        with self._lock:
+            self._failed_children.get(parent, set()).add(child)
+
+    def can_resume(self, task_id: str) -> bool:
+        """Whether a task has started no child after a failed one.
+
+        LangGraph stores the results of a task's children by their order. If the failure does not happen again in a
+        resumed run, a finished child's calls are made again, and the next child gets that one's result.
+        """
+        return task_id not in self._runs.passed_over
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
@@ -320,33 +340,15 @@ class CallMemo:
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
             # Only a run that has yet to repeat the ``undo_to`` gets the result of a call that is undone.
             same = [entry for entry in same if not entry.undone_by or self._has_forgotten_undo(entry)]
-            repeated = [
-                entry
-                for entry in same
-                if self._is_loose(entry) or (only_call and entry.position == position) or self._resumes(entry, position)
-            ]
+            repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
                 if entry.position != position:
                     entry.questions, entry.answered, entry.interrupts = {}, True, 0
                 entry.position, entry.released, entry.running = position, False, True
                 entry.superseded, entry.made = False, datetime.now(UTC)
-            else:
-                entry = self._add(position, tool, args, by_model=by_model)
-            called = (depth for depth, level in enumerate(position) if level.graph == CALLED)
-            entry.retried_at = next((depth for depth in called if position[:depth] in self._retried), 0)
-            return entry
-
-    def _resumes(self, entry: Entry, position: Position) -> bool:
-        """Whether a call at this position belongs to a resumed task, whose retry has made the entry's call.
-
-        LangGraph stores the results of a retry's ``@task`` calls under other ids, so a resumed run may make them again.
-        """
-        depth = entry.retried_at
-        if not 0 < depth < len(position) or position[:depth] != entry.position[:depth]:
-            return False
-        name, its_name = (each[depth].path.partition("[")[0] for each in (position, entry.position))
-        return name == its_name and position[:depth] not in self._retried
+                return entry
+            return self._add(position, tool, args, by_model=by_model)
 
     def abandon_after(self, graph: str, step: int) -> None:
         """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""

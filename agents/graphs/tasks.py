@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 from uuid import UUID
 
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
@@ -67,10 +67,14 @@ class _Execution:
     """One attempt at a task.
 
     Attributes:
+        id: LangGraph's id of the task, under which its writes are stored.
+        caller: For a ``@task``, the id of the task that has called it.
         run_id: Its LangChain run.
         first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
     """
 
+    id: str
+    caller: str
     task: Task
     graph: GraphRun
     node: str
@@ -232,20 +236,29 @@ class TaskWatcher(GraphCallbackHandler):
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
     ) -> _Execution:
         node, step, outer = metadata["langgraph_node"], metadata["langgraph_step"], self._within[parent_id]
+        earlier, caller = self._executions.get(task_id), ""
+        if earlier is None and not self._memo.can_resume(task_id):
+            self._stop(
+                f"{node} can't be resumed: it ran a @task or a subgraph after a failure, and LangGraph could now mix "
+                "up their results. Retry or handle such failures inside the @task or the subgraph"
+            )
         path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
         if is_error_handler(metadata):
             # One handler can serve several nodes.
             path = f"{HANDLER}{[*metadata['langgraph_path']]}"
         if outer and is_called(metadata):
             graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
+            self._memo.child_started(caller := outer.id, task_id)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
             graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
         if self.renumbered is not None:
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
-        if earlier := self._executions.get(task_id):
+        if earlier:
             earlier.task.is_retried = True
+            # A retry continues the count of the children, so those of the earlier attempts are passed over too.
+            self._memo.child_failed(task_id, "earlier attempts")
         self._memo.task_started(position, retried=earlier is not None)
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
@@ -257,7 +270,7 @@ class TaskWatcher(GraphCallbackHandler):
             position, questions, _only_call(inputs), graph.messages, outer and outer.task
         )
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
-        self._executions[task_id] = _Execution(task, graph, node, run_id, first)
+        self._executions[task_id] = _Execution(task_id, caller, task, graph, node, run_id, first)
         return self._executions[task_id]
 
     def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
@@ -265,15 +278,12 @@ class TaskWatcher(GraphCallbackHandler):
         outer = cast("_Execution", self._within[run_id])
         if (number := subgraph_number(task_id)) is None:
             if self._transaction.options.dry_run:
-                error = CountermandError(
-                    "a dry run can't run a graph with a thread of its own, which would remember it"
-                )
-                self._transaction.fail(error)
-                raise error
+                self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
             name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
         else:
             name = str(number - outer.first_subgraph)
             outer.subgraphs.append(number)
+            self._memo.child_started(outer.id, name)
         position = outer.task.position
         graph = self._graphs[run_id] = GraphRun(position, name, outer.graph.resumable and number is not None)
         outer.task.show_messages(self._transaction)
@@ -282,11 +292,18 @@ class TaskWatcher(GraphCallbackHandler):
         self._memo.running_graphs.add((position, name))
         return graph
 
+    def _stop(self, reason: str) -> NoReturn:
+        """Raise an error that the graph can't hide by handling it."""
+        self._transaction.fail(error := CountermandError(reason))
+        raise error
+
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
         if outer is not None:
             # Unless the outer graph's own model answers afterwards, nobody has seen that the work is unfinished.
             outer.graph.cut_short = outer.graph.cut_short or graph.cut_short
             self._memo.running_graphs.discard((graph.parent, graph.name))
+            if is_failure(error) and not graph.name.startswith(DETACHED):
+                self._memo.child_failed(outer.id, graph.name)
             # The interrupt of a graph with its own thread does not pause the graph around it.
             if graph.cut_short or is_failure(error) or (graph.stopped and graph.name.startswith(DETACHED)):
                 self._memo.set_failed(graph.parent, graph.name, failed=True)
@@ -332,6 +349,7 @@ class TaskWatcher(GraphCallbackHandler):
             return
         if execution.run_id == run_id:
             self._memo.task_failed(execution.task.position)
+            self._memo.child_failed(execution.caller, execution.id)
         for inner, release in () if execution.run_id == run_id else execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()

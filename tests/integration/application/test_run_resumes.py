@@ -16,7 +16,7 @@ from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
@@ -217,8 +217,7 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
 
 
 @pytest.mark.parametrize("fails", ["after the task", "within the task", "before the task"])
-@pytest.mark.parametrize("asks", [False, True])
-def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: Desk, fails: str, asks: bool) -> None:
+def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: Desk, fails: str) -> None:
     outages = [ConnectionError()]
 
     def fail_once(where: str) -> None:
@@ -241,14 +240,93 @@ def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: D
         fail_once("before the task")
         book_seats().result()
         fail_once("after the task")
-        if asks:
-            interrupt("more?")
 
-    graph = cast("Any", sagas.wrap(trip))
-    for given in [GO, YES] if asks else [GO]:
-        graph.invoke(given, THREAD)
+    cast("Any", sagas.wrap(trip)).invoke(GO, THREAD)
 
     assert (outages, desk.made, desk.booked) == ([], ["seat", "seat"], ["seat", "seat"])
+
+
+def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effect(sagas: Countermand) -> None:
+    references, sent = count(), list[int]()
+
+    @irreversible(approval="never")
+    def wire(reference: int) -> None:
+        """Send money."""
+        sent.append(reference)
+
+    @task
+    def pay() -> None:
+        wire(next(references))
+
+    def node(_state: object) -> None:
+        pay().result()
+        if sent == [0]:
+            raise ConnectionError
+
+    with pytest.raises(SagaRolledBack):
+        sagas.wrap(chain(node, retry_policy=AT_ONCE)).invoke(GO)
+
+    assert sent == [0]
+
+
+def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
+    """A node that books in a child, asks, and books in another. The first child fails once."""
+    outages = [ConnectionError()]
+
+    def fail_once(where: str) -> None:
+        if where == fails and outages:
+            raise outages.pop()
+
+    def book(what: str) -> None:
+        fail_once("before the call")
+        desk.book(what)
+        fail_once("after the call")
+
+    own_retry = AT_ONCE if recovery == "the child's retry" else None
+    as_task = task(retry_policy=own_retry)(book)
+    as_graph = chain(lambda state: book(state["messages"][-1].text), retry_policy=own_retry)
+
+    def run(what: str) -> object:
+        return as_task(what).result() if child == "task" else as_graph.invoke({"messages": [what]})
+
+    def node(_state: object) -> None:
+        try:
+            run("flight")
+        except ConnectionError:
+            if recovery != "a handler":
+                raise
+            run("flight")
+        interrupt("a hotel too?")
+        run("hotel")
+
+    retry = AT_ONCE if recovery == "the node's retry" else None
+    return chain(node, checkpointer=InMemorySaver(), retry_policy=retry)
+
+
+@pytest.mark.parametrize("recovery", ["the node's retry", "a handler"])
+@pytest.mark.parametrize("fails", ["before the call", "after the call"])
+@pytest.mark.parametrize("child", ["task", "subgraph"])
+def test_a_node_that_ran_a_child_after_a_failed_one_is_not_resumed(
+    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str
+) -> None:
+    """LangGraph would run the first child again, and give the hotel's child the flight's result."""
+    graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
+    graph.invoke(GO, THREAD)
+
+    with pytest.raises(CountermandError, match="can't be resumed: it ran a @task or a subgraph after a failure"):
+        graph.invoke(YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+@pytest.mark.parametrize("child", ["task", "subgraph"])
+def test_a_node_whose_child_has_retried_by_itself_is_resumed(sagas: Countermand, desk: Desk, child: str) -> None:
+    graph = sagas.wrap(two_bookings(desk, child=child, fails="after the call", recovery="the child's retry"))
+
+    for given in (GO, YES):
+        graph.invoke(given, THREAD)
+
+    assert desk.made == desk.booked == ["flight", "hotel"]
 
 
 async def test_a_task_that_a_failed_attempt_has_left_running_has_no_effect(sagas: Countermand, desk: Desk) -> None:
