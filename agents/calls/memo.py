@@ -283,6 +283,14 @@ class CallMemo:
         with self._lock:
             self._failed_children.get(parent, set()).add(child)
 
+    def children_with_effects(self, position: Position) -> set[str]:
+        """The names of a task's ``@task``s and subgraphs that have had an effect, also before the run was resumed."""
+        with self._lock:
+            inner = (entry.position for entry in self.entries if entry.done and not entry.superseded)
+            children = (each[len(position)] for each in inner if each != position == each[: len(position)])
+            names = {child.path if child.graph == CALLED else child.graph for child in children}
+            return {name for name in names if not name.startswith(DETACHED)}
+
     def can_resume(self, task_id: str) -> bool:
         """Whether a task has started no child after a failed one.
 

@@ -68,18 +68,18 @@ class _Execution:
 
     Attributes:
         id: LangGraph's id of the task, under which its writes are stored.
-        caller: For a ``@task``, the id of the task that has called it.
         run_id: Its LangChain run.
         first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
+        children: The names of the ``@task``s and subgraphs that this attempt and earlier ones have started.
     """
 
     id: str
-    caller: str
     task: Task
     graph: GraphRun
     node: str
     run_id: UUID
     first_subgraph: int
+    children: set[str]
     subgraphs: list[int] = field(default_factory=list[int])
     detached: int = 0
 
@@ -236,7 +236,7 @@ class TaskWatcher(GraphCallbackHandler):
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
     ) -> _Execution:
         node, step, outer = metadata["langgraph_node"], metadata["langgraph_step"], self._within[parent_id]
-        earlier, caller = self._executions.get(task_id), ""
+        earlier = self._executions.get(task_id)
         if earlier is None and not self._memo.can_resume(task_id):
             self._stop(
                 f"{node} can't be resumed: it ran a @task or a subgraph after a failure, and LangGraph could now mix "
@@ -248,7 +248,8 @@ class TaskWatcher(GraphCallbackHandler):
             path = f"{HANDLER}{[*metadata['langgraph_path']]}"
         if outer and is_called(metadata):
             graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
-            self._memo.child_started(caller := outer.id, task_id)
+            outer.task.on_failure.append((run_id, partial(self._memo.task_failed, position)))
+            self._start_child(outer, path, run_id)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
             graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
@@ -256,6 +257,11 @@ class TaskWatcher(GraphCallbackHandler):
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         if earlier:
+            if self._memo.children_with_effects(position) - earlier.children:
+                self._stop(
+                    f"{node} can't be retried after it was resumed: LangGraph may or may not run its finished @tasks "
+                    "and subgraphs again. Move the code that failed into a @task or a node of its own"
+                )
             earlier.task.is_retried = True
             # A retry continues the count of the children, so those of the earlier attempts are passed over too.
             self._memo.child_failed(task_id, "earlier attempts")
@@ -270,8 +276,15 @@ class TaskWatcher(GraphCallbackHandler):
             position, questions, _only_call(inputs), graph.messages, outer and outer.task
         )
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
-        self._executions[task_id] = _Execution(task_id, caller, task, graph, node, run_id, first)
+        children = earlier.children if earlier else set[str]()
+        self._executions[task_id] = _Execution(task_id, task, graph, node, run_id, first, children)
         return self._executions[task_id]
+
+    def _start_child(self, parent: _Execution, name: str, run_id: UUID | None) -> None:
+        """Register a ``@task`` or a subgraph. It counts as failed if it does, or any runnable or tool around it."""
+        parent.children.add(name)
+        parent.task.on_failure.append((run_id, partial(self._memo.child_failed, parent.id, name)))
+        self._memo.child_started(parent.id, name)
 
     def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
@@ -283,7 +296,7 @@ class TaskWatcher(GraphCallbackHandler):
         else:
             name = str(number - outer.first_subgraph)
             outer.subgraphs.append(number)
-            self._memo.child_started(outer.id, name)
+            self._start_child(outer, name, run_id)
         position = outer.task.position
         graph = self._graphs[run_id] = GraphRun(position, name, outer.graph.resumable and number is not None)
         outer.task.show_messages(self._transaction)
@@ -349,7 +362,8 @@ class TaskWatcher(GraphCallbackHandler):
             return
         if execution.run_id == run_id:
             self._memo.task_failed(execution.task.position)
-            self._memo.child_failed(execution.caller, execution.id)
+            if (own := execution.task.position[-1]).graph == CALLED and (caller := self._within[self._parents[run_id]]):
+                self._memo.child_failed(caller.id, own.path)
         for inner, release in () if execution.run_id == run_id else execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()

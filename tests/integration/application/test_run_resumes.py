@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware, wrap_tool_call
+from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
@@ -270,7 +271,7 @@ def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effec
 
 
 def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
-    """A node that books in a child, asks, and books in another. The first child fails once."""
+    """A node that books in a child, asks, and books in another. It fails once, at the place ``fails``."""
     outages = [ConnectionError()]
 
     def fail_once(where: str) -> None:
@@ -289,9 +290,16 @@ def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
     def run(what: str) -> object:
         return as_task(what).result() if child == "task" else as_graph.invoke({"messages": [what]})
 
+    def run_and_fail(what: str) -> None:
+        run(what)
+        fail_once("after the child")
+
     def node(_state: object) -> None:
+        if desk.made:
+            fail_once("on the resume")
         try:
-            run("flight")
+            first = RunnableLambda(run_and_fail)
+            (first.with_retry(wait_exponential_jitter=False) if recovery == "with_retry" else first).invoke("flight")
         except ConnectionError:
             if recovery != "a handler":
                 raise
@@ -303,8 +311,8 @@ def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
     return chain(node, checkpointer=InMemorySaver(), retry_policy=retry)
 
 
-@pytest.mark.parametrize("recovery", ["the node's retry", "a handler"])
-@pytest.mark.parametrize("fails", ["before the call", "after the call"])
+@pytest.mark.parametrize("recovery", ["the node's retry", "a handler", "with_retry"])
+@pytest.mark.parametrize("fails", ["before the call", "after the call", "after the child"])
 @pytest.mark.parametrize("child", ["task", "subgraph"])
 def test_a_node_that_ran_a_child_after_a_failed_one_is_not_resumed(
     sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str
@@ -314,6 +322,18 @@ def test_a_node_that_ran_a_child_after_a_failed_one_is_not_resumed(
     graph.invoke(GO, THREAD)
 
     with pytest.raises(CountermandError, match="can't be resumed: it ran a @task or a subgraph after a failure"):
+        graph.invoke(YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+@pytest.mark.parametrize("child", ["task", "subgraph"])
+def test_a_resumed_node_with_a_finished_child_is_not_retried(sagas: Countermand, desk: Desk, child: str) -> None:
+    """Only the number of children that the failed attempt had reached decides whether the flight's runs again."""
+    graph = sagas.wrap(two_bookings(desk, child=child, fails="on the resume", recovery="the node's retry"))
+    graph.invoke(GO, THREAD)
+
+    with pytest.raises(CountermandError, match="can't be retried after it was resumed"):
         graph.invoke(YES, THREAD)
 
     assert (desk.made, desk.booked) == (["flight"], [])
