@@ -286,8 +286,8 @@ class CallMemo:
     def children_with_effects(self, position: Position) -> set[str]:
         """The names of a task's ``@task``s and subgraphs that have had an effect, also before the run was resumed."""
         with self._lock:
-            inner = (entry.position for entry in self.entries if entry.done and not entry.superseded)
-            children = (each[len(position)] for each in inner if each != position == each[: len(position)])
+            depth, made = len(position), (each.position for each in self.entries if each.done and not each.superseded)
+            children = (each[depth] for each in made if len(each) > depth and each[:depth] == position)
             names = {child.path if child.graph == CALLED else child.graph for child in children}
             return {name for name in names if not name.startswith(DETACHED)}
 

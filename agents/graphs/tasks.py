@@ -71,6 +71,7 @@ class _Execution:
         run_id: Its LangChain run.
         first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
         children: The names of the ``@task``s and subgraphs that this attempt and earlier ones have started.
+        has_failed_code: Whether a runnable or a tool within it has failed.
     """
 
     id: str
@@ -82,6 +83,7 @@ class _Execution:
     children: set[str]
     subgraphs: list[int] = field(default_factory=list[int])
     detached: int = 0
+    has_failed_code: bool = False
 
 
 class TaskWatcher(GraphCallbackHandler):
@@ -257,11 +259,7 @@ class TaskWatcher(GraphCallbackHandler):
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         if earlier:
-            if self._memo.children_with_effects(position) - earlier.children:
-                self._stop(
-                    f"{node} can't be retried after it was resumed: LangGraph may or may not run its finished @tasks "
-                    "and subgraphs again. Move the code that failed into a @task or a node of its own"
-                )
+            self._check_retry(earlier)
             earlier.task.is_retried = True
             # A retry continues the count of the children, so those of the earlier attempts are passed over too.
             self._memo.child_failed(task_id, "earlier attempts")
@@ -283,6 +281,8 @@ class TaskWatcher(GraphCallbackHandler):
     def _start_child(self, parent: _Execution, name: str, run_id: UUID | None) -> None:
         """Register a ``@task`` or a subgraph. It counts as failed if it does, or any runnable or tool around it."""
         parent.children.add(name)
+        if parent.has_failed_code:
+            self._check_retry(parent)
         parent.task.on_failure.append((run_id, partial(self._memo.child_failed, parent.id, name)))
         self._memo.child_started(parent.id, name)
 
@@ -304,6 +304,17 @@ class TaskWatcher(GraphCallbackHandler):
         self._memo.set_failed(position, name, failed=False)
         self._memo.running_graphs.add((position, name))
         return graph
+
+    def _check_retry(self, execution: _Execution) -> None:
+        """Stop the run if failed code may have got a child's stored result, which no callback shows.
+
+        A retry of that code would run the child again.
+        """
+        if self._memo.children_with_effects(execution.task.position) - execution.children:
+            self._stop(
+                f"{execution.node} can't be retried after it was resumed: LangGraph may run its finished @tasks and "
+                "subgraphs again. Move the code that failed into a @task or a node of its own"
+            )
 
     def _stop(self, reason: str) -> NoReturn:
         """Raise an error that the graph can't hide by handling it."""
@@ -364,7 +375,9 @@ class TaskWatcher(GraphCallbackHandler):
             self._memo.task_failed(execution.task.position)
             if (own := execution.task.position[-1]).graph == CALLED and (caller := self._within[self._parents[run_id]]):
                 self._memo.child_failed(caller.id, own.path)
-        for inner, release in () if execution.run_id == run_id else execution.task.on_failure:
+            return
+        execution.has_failed_code = True
+        for inner, release in execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()
 

@@ -272,7 +272,7 @@ def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effec
 
 def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
     """A node that books in a child, asks, and books in another. It fails once, at the place ``fails``."""
-    outages = [ConnectionError()]
+    outages, asked = [ConnectionError()], list[bool]()
 
     def fail_once(where: str) -> None:
         if where == fails and outages:
@@ -283,20 +283,22 @@ def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
         desk.book(what)
         fail_once("after the call")
 
+    def book_in_node(state: Any) -> None:
+        book(state["messages"][-1].text)
+
     own_retry = AT_ONCE if recovery == "the child's retry" else None
     as_task = task(retry_policy=own_retry)(book)
-    as_graph = chain(lambda state: book(state["messages"][-1].text), retry_policy=own_retry)
+    as_graph = chain(book_in_node, retry_policy=own_retry)
 
     def run(what: str) -> object:
         return as_task(what).result() if child == "task" else as_graph.invoke({"messages": [what]})
 
     def run_and_fail(what: str) -> None:
         run(what)
-        fail_once("after the child")
+        fail_once("on the resume, after the child" if asked else "after the child")
 
     def node(_state: object) -> None:
-        if desk.made:
-            fail_once("on the resume")
+        fail_once("on the resume" if asked else "at the start")
         try:
             first = RunnableLambda(run_and_fail)
             (first.with_retry(wait_exponential_jitter=False) if recovery == "with_retry" else first).invoke("flight")
@@ -304,6 +306,7 @@ def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
             if recovery != "a handler":
                 raise
             run("flight")
+        asked.append(True)
         interrupt("a hotel too?")
         run("hotel")
 
@@ -327,10 +330,15 @@ def test_a_node_that_ran_a_child_after_a_failed_one_is_not_resumed(
     assert (desk.made, desk.booked) == (["flight"], [])
 
 
+@pytest.mark.parametrize(
+    ("fails", "recovery"), [("on the resume", "the node's retry"), ("on the resume, after the child", "with_retry")]
+)
 @pytest.mark.parametrize("child", ["task", "subgraph"])
-def test_a_resumed_node_with_a_finished_child_is_not_retried(sagas: Countermand, desk: Desk, child: str) -> None:
+def test_a_resumed_node_with_a_finished_child_is_not_retried(
+    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str
+) -> None:
     """Only the number of children that the failed attempt had reached decides whether the flight's runs again."""
-    graph = sagas.wrap(two_bookings(desk, child=child, fails="on the resume", recovery="the node's retry"))
+    graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
     graph.invoke(GO, THREAD)
 
     with pytest.raises(CountermandError, match="can't be retried after it was resumed"):
