@@ -5,7 +5,7 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
-from itertools import count
+from itertools import count, product
 from typing import Any, cast
 
 import pytest
@@ -314,34 +314,31 @@ def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
     return chain(node, checkpointer=InMemorySaver(), retry_policy=retry)
 
 
-@pytest.mark.parametrize("recovery", ["the node's retry", "a handler", "with_retry"])
-@pytest.mark.parametrize("fails", ["before the call", "after the call", "after the child"])
-@pytest.mark.parametrize("child", ["task", "subgraph"])
-def test_a_node_that_ran_a_child_after_a_failed_one_is_not_resumed(
-    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str
-) -> None:
-    """LangGraph would run the first child again, and give the hotel's child the flight's result."""
-    graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
-    graph.invoke(GO, THREAD)
-
-    with pytest.raises(CountermandError, match="can't be resumed: it ran a @task or a subgraph after a failure"):
-        graph.invoke(YES, THREAD)
-
-    assert (desk.made, desk.booked) == (["flight"], [])
+NOT_RESUMED = "can't be resumed: it ran a @task or a subgraph after a failure"
+NOT_RETRIED = "can't be retried after it was resumed"
 
 
 @pytest.mark.parametrize(
-    ("fails", "recovery"), [("on the resume", "the node's retry"), ("on the resume, after the child", "with_retry")]
+    ("fails", "recovery", "error"),
+    [
+        *product(
+            ["before the call", "after the call", "after the child"],
+            ["the node's retry", "a handler", "with_retry"],
+            [NOT_RESUMED],
+        ),
+        ("on the resume", "the node's retry", NOT_RETRIED),
+        ("on the resume, after the child", "with_retry", NOT_RETRIED),
+    ],
 )
 @pytest.mark.parametrize("child", ["task", "subgraph"])
-def test_a_resumed_node_with_a_finished_child_is_not_retried(
-    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str
+def test_a_run_stops_if_a_failure_and_a_resume_could_mix_up_its_children(
+    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str, error: str
 ) -> None:
-    """Only the number of children that the failed attempt had reached decides whether the flight's runs again."""
+    """LangGraph could run the flight's child again, or give its result to the hotel's."""
     graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
     graph.invoke(GO, THREAD)
 
-    with pytest.raises(CountermandError, match="can't be retried after it was resumed"):
+    with pytest.raises(CountermandError, match=error):
         graph.invoke(YES, THREAD)
 
     assert (desk.made, desk.booked) == (["flight"], [])

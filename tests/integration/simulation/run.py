@@ -40,7 +40,6 @@ ENDS_WITHIN = 6 * 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
 
 _SAGA = "saga"
-_ACTIVITIES = activities_of(TOOLS.values())
 
 
 class _Offline(Interceptor):
@@ -111,8 +110,11 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     # It never connects: activities only read its settings.
     client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER, interceptors=[_Offline()])
 
+    # Not shared between seeds: they remember unfinished attempts by step key, and all seeds use the same keys.
+    activities = activities_of(TOOLS.values())
+
     def regular(command: ScheduleActivity) -> RegularActivity:
-        return RegularActivity(command, _ACTIVITIES, client, faults)
+        return RegularActivity(command, activities, client, faults)
 
     def start(workflow_id: str, workflow_type: str, arguments: Sequence[Payload]) -> tuple[Server, Workers]:
         workers = Workers(workflow_id, faults)
