@@ -332,7 +332,7 @@ NOT_RETRIED = "can't be retried after it was resumed"
 )
 @pytest.mark.parametrize("child", ["task", "subgraph"])
 def test_a_run_stops_if_a_failure_and_a_resume_could_mix_up_its_children(
-    sagas: Countermand, desk: Desk, child: str, fails: str, recovery: str, error: str
+    sagas: Countermand, desk: Desk, *, child: str, fails: str, recovery: str, error: str
 ) -> None:
     """LangGraph could run the flight's child again, or give its result to the hotel's."""
     graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
