@@ -193,6 +193,9 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
             raise ToolUnavailable(f"the probe for an earlier attempt was refused: {error}") from error
         if probed.answer is ProbeAnswer.LANDED and probed.result is not None:
             return probed.result
+        if (attempt := asyncio.current_task()) and attempt.cancelling():
+            # A probe in a thread outlasts the cancel, and nothing would cancel or time out the call after it.
+            raise ToolUnavailable("not called again: the attempt was given up while its probe ran")
     if not tool.repeatable:
         raise ToolUnavailable("not called again: the tool is not idempotent, and an earlier attempt may take effect")
     try:
