@@ -84,12 +84,15 @@ class CachedWorkflow:
 
     def activate(self, activation: WorkflowActivation) -> Turn:
         """Report to the workflow what has happened, and return its commands."""
-        loop = asyncio.get_running_loop()
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        # The instance is an event loop itself. Since Python 3.14, a thread has one current task for all its loops.
+        asyncio._leave_task(loop, task)
         try:
             completion = self._instance.activate(activation)
         finally:
-            # The instance is an event loop itself.
             asyncio._set_running_loop(loop)
+            asyncio._enter_task(loop, task)
         if completion.HasField("failed"):
             raise AssertionError(f"the workflow task failed: {completion.failed.failure}")
         return Turn(activation, completion.successful.commands)
