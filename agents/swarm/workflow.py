@@ -4,7 +4,6 @@ import asyncio
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -16,7 +15,7 @@ from countermand.agents.swarm.state import MAX_PENDING, EndedAttempt, LateRollba
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput
 from countermand.agents.turn.relay import start_turn
-from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, wait_until
 from countermand.saga.model.toolset import served_tools
 
 ENDED_PER_QUERY = 5_000
@@ -197,11 +196,8 @@ class Swarm:
         if wait := self._pending.get(attempt.saga_id):
             attempt.started = True
             # A line that was terminated sends no signal.
-            with suppress(TimeoutError):
-                left = max(wait.deadline - workflow.now(), timedelta(seconds=1))
-                await workflow.wait_condition(
-                    lambda: self._cancelled or attempt.saga_id not in self._pending, timeout=left
-                )
+            left = max(wait.deadline - workflow.now(), timedelta(seconds=1))
+            await wait_until(lambda: self._cancelled or attempt.saga_id not in self._pending, within=left)
             return await wait_for_end(attempt.saga_id)
         limits = {} if line.max_attempts is None else {"max_attempts": line.max_attempts}
         request = TurnInput(

@@ -12,7 +12,7 @@ from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlread
 from countermand.agents.turn.messages import Relay, TurnInput, TurnResult, describe_rollback, result_of_turn
 from countermand.agents.turn.workflow import ANSWERED, NEXT_MESSAGE, start_saga
 from countermand.saga.history.requests import owned_by
-from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, wait_until
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 
 _FIRST_CHECK = timedelta(seconds=5)
@@ -61,13 +61,12 @@ class RelayedTurn:
             self._answers.append(ended)
 
     async def _await_answer(self, saga_id: str) -> None:
+        def is_over() -> bool:
+            return bool(self._answers) or workflow.cancellation_reason() is not None
+
         pause = _FIRST_CHECK
-        while not self._answers and workflow.cancellation_reason() is None:
-            try:
-                await workflow.wait_condition(
-                    lambda: bool(self._answers) or workflow.cancellation_reason() is not None, timeout=pause
-                )
-            except TimeoutError:
+        while not is_over():
+            if not await wait_until(is_over, within=pause):
                 await workflow.get_external_workflow_handle(saga_id).signal(NEXT_MESSAGE, None)
                 pause *= 2
         if (reason := workflow.cancellation_reason()) is not None:

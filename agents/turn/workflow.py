@@ -32,7 +32,7 @@ from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
@@ -411,12 +411,8 @@ class SagaTurns:
         deadline, self._answered = workflow.now() + within, True
         await self._answer(result)
         self._saga.check_open()
-        try:
-            await workflow.wait_condition(
-                lambda: self._latest is not self.current, timeout=within, timeout_summary="the next message"
-            )
-        except TimeoutError:
-            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}")) from None
+        if not await wait_until(lambda: self._latest is not self.current, within=within, summary="the next message"):
+            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
         self.current, self._answered = self._latest, False
 
     async def close(self) -> None:

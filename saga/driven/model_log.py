@@ -162,7 +162,9 @@ class ModelLog:
         )
         # Agents that run in parallel share one question.
         async with self._asking:
-            await asyncio.gather(*self._counting)
+            # Not ``gather``, which yields for finished tasks only before Python 3.12: see ``wait_until``.
+            for counting in self._counting:
+                await counting
             try:
                 await keeper.admit_call(request.agent or self._agent)
             finally:
@@ -171,7 +173,7 @@ class ModelLog:
     async def close(self) -> None:
         """Wait until all model calls are counted against the tenant's daily budget."""
         if self._counting:
-            await asyncio.gather(*self._counting, return_exceptions=True)
+            await workflow.wait(self._counting)
 
     def _remember(self, keeper: BudgetKeeper) -> None:
         used = {"budget_used": keeper.in_session, "budget_extensions": keeper.extensions}

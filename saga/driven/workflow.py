@@ -34,7 +34,7 @@ from countermand.saga.execution.journal import repeated_steps
 from countermand.saga.execution.step import Step
 from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
-from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
@@ -232,8 +232,7 @@ class ApplicationSaga:
                         Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}")
                     )
                 return
-            with suppress(TimeoutError):
-                await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
+            await wait_until(lambda lease=lease: self._is_over() or self._lease != lease, within=left)
 
     async def _answer_requests(self) -> None:
         """Publish the final ``Ended`` result, once the saga is decided and no request is running.

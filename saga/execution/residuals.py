@@ -23,7 +23,7 @@ from countermand.saga.execution.undo import (
 )
 from countermand.saga.history.requests import publish_state
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.reports import (
     Cause,
     CauseKind,
@@ -252,8 +252,7 @@ class ResidualsWorkflow:
             self._decisions.append(decided)
         if settled:
             # The operator sees the undos that waited for this step, if they are quick.
-            with suppress(TimeoutError):
-                await workflow.wait_condition(lambda: not self._undos and not self._due(), timeout=_OPERATOR_WAITS)
+            await wait_until(lambda: not self._undos and not self._due(), within=_OPERATOR_WAITS)
         return decided
 
     async def _carry_out(self, choice: Choice, step: Step, actor: str) -> str:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Self
@@ -12,6 +11,7 @@ from temporalio import workflow
 
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import Evidence, StepOutput
+from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.pending import Delivery, Pending
 from countermand.saga.model.reports import (
     Cause,
@@ -69,13 +69,11 @@ class Wait:
         growth = max(info.get_current_history_length() // _WAIT_EVENTS, info.get_current_history_size() // _WAIT_BYTES)
         self.listening = True
         try:
-            if left > timedelta():
-                with suppress(TimeoutError):
-                    await workflow.wait_condition(
-                        lambda: self.hinted or self.delivery is not None or interrupted(),
-                        timeout=min(self._pause * 10 ** min(growth, 3), left) if polls else left,
-                        timeout_summary=f"step {self.pending.step_no} is pending",
-                    )
+            await wait_until(
+                lambda: self.hinted or self.delivery is not None or interrupted(),
+                within=min(self._pause * 10 ** min(growth, 3), left) if polls else left,
+                summary=f"step {self.pending.step_no} is pending",
+            )
         finally:
             self.listening = self.hinted = False
         self.overdue = workflow.now() >= self.pending.deadline

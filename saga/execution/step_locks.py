@@ -16,7 +16,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, Answer, Release, Request, shard_of
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepKey, saga_id_of
-from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
@@ -132,9 +132,7 @@ class StepLocks:
             if is_decided() or waited >= within:
                 break
             pause = min(max(_ASK_AGAIN, waited / 4), within - waited)
-            try:
-                await workflow.wait_condition(is_decided, timeout=pause, timeout_summary="waits for a lock")
-            except TimeoutError:
+            if not await wait_until(is_decided, within=pause, summary="waits for a lock"):
                 waited += pause
         return self._answers.pop(request.id), within - waited
 

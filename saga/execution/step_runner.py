@@ -17,6 +17,7 @@ from countermand.saga.execution.step_locks import claim_or_repeat
 from countermand.saga.execution.undo import await_undo, check_again, undo_step
 from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepOutput
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.locks import MAX_LOCKS
 from countermand.saga.model.pending import Delivery
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
@@ -152,8 +153,7 @@ class StepRunner:
                 return await self._call_until_not_busy(step)
             except ActivityError:
                 if step.orphaned and step.tool.repeatable and not step.stopped:
-                    with suppress(TimeoutError):
-                        await workflow.wait_condition(lambda: not step.orphaned or step.stopped, timeout=step.lease)
+                    await wait_until(lambda: not step.orphaned or step.stopped, within=step.lease)
                 if step.call.request == request or step.stopped or not step.tool.repeatable:
                     raise
                 step.stray_attempt = True
@@ -165,8 +165,8 @@ class StepRunner:
             output, left = await call_forward(step, max_attempts=self._ledger.options.max_attempts), left - 1
             if not (output.failure and output.failure.busy and left):
                 return output
-            with suppress(TimeoutError, asyncio.CancelledError):
-                await workflow.wait_condition(lambda: step.stopped, timeout=output.failure.retry_after or pause)
+            with suppress(asyncio.CancelledError):
+                await wait_until(lambda: step.stopped, within=output.failure.retry_after or pause)
             if step.stopped or step.withdrawn or (step.irreversible and self._cancelled_while_waiting()):
                 return output
             pause *= 2

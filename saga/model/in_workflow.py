@@ -1,7 +1,8 @@
 """What workflow code needs to behave well under replays and cancellation."""
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import FailureError
@@ -13,6 +14,22 @@ def recorded_answer(question: str, *, answer: bool) -> bool:
     A patch's marker records True, and no marker means False. Each question can be asked once.
     """
     return (answer or workflow.unsafe.is_replaying()) and workflow.patched(question)
+
+
+async def wait_until(condition: Callable[[], bool], *, within: timedelta, summary: str | None = None) -> bool:
+    """Wait for a condition, and return whether it came true in time. Temporal's UI shows ``summary`` on the timer.
+
+    ``workflow.wait_condition`` with a timeout uses ``asyncio.wait_for``, which wakes its task earlier since Python
+    3.12. That reorders commands, so a worker on one version could not continue a saga that began on the other.
+    """
+    if within <= timedelta():
+        return condition()
+    timer = asyncio.create_task(workflow.sleep(within, summary=summary))
+    try:
+        await workflow.wait_condition(lambda: timer.done() or condition())
+        return not timer.done()
+    finally:
+        timer.cancel()
 
 
 async def uninterrupted(work: Awaitable[None]) -> None:

@@ -17,6 +17,7 @@ from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, 
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import bounded_gather, if_found, owner_query
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool import AnyTool
@@ -161,14 +162,12 @@ class Approvals:
         self._requests[request.id] = request
         try:
             await notify(_notification(request), once_per=step.call.key)
-            await workflow.wait_condition(lambda: request.id in self._closed or stopped(), timeout=expires_in)
-        except TimeoutError:
-            return self._close(request.id, ApprovalStatus.EXPIRED)
+            in_time = await wait_until(lambda: request.id in self._closed or stopped(), within=expires_in)
         except (Exception, asyncio.CancelledError):
             # A late decision is rejected. Not in a ``finally``, which also runs outside the workflow when Python exits.
             self._close(request.id, ApprovalStatus.WITHDRAWN)
             raise
-        return self._close(request.id, ApprovalStatus.WITHDRAWN)
+        return self._close(request.id, ApprovalStatus.WITHDRAWN if in_time else ApprovalStatus.EXPIRED)
 
     def _close(self, approval_id: str, undecided: ApprovalStatus) -> ClosedApproval:
         return self._closed.setdefault(approval_id, ClosedApproval(id=approval_id, answer=undecided, at=workflow.now()))

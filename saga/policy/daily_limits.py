@@ -17,6 +17,7 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
+from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.options import Guarantees
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import Compensation
@@ -107,13 +108,8 @@ class LimitsWorkflow:
     @workflow.run
     async def run(self, start: LimitsInput) -> None:
         """Run until ``GRACE_PERIOD`` after the end of the day."""
-        try:
-            await workflow.wait_condition(
-                workflow.info().is_continue_as_new_suggested, timeout=max(timedelta(), self._closes - workflow.now())
-            )
-        except TimeoutError:
-            return
-        workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
+        if await wait_until(workflow.info().is_continue_as_new_suggested, within=self._closes - workflow.now()):
+            workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
 
     @workflow.signal(name="countermand.reserve")
     def reserve(self, wanted: Reservation) -> None:

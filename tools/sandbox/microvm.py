@@ -27,9 +27,6 @@ from countermand.tools.sandbox.job import (
 GRACE = 40.0
 """Seconds beyond a job's own limit after which the machine is killed. Without KVM, it needs some to start."""
 
-HOW = "apt-get install qemu-system-x86 busybox-static, or for development set COUNTERMAND_SANDBOX=shared-kernel"
-"""How to get a sandbox if the programs of this one are missing."""
-
 PROBE = 5.0
 """Seconds in which a machine has to start with KVM. A device /dev/kvm does not mean that it does."""
 
@@ -113,7 +110,10 @@ def find_program(program: str) -> Path:
     """
     path = shutil.which(program, path=PATH)
     if path is None:
-        raise SandboxFailed(f"the sandbox needs {program}: {HOW}")
+        raise SandboxFailed(
+            f"the sandbox needs {program}: apt-get install qemu-system-x86 busybox-static, or for development set "
+            "COUNTERMAND_SANDBOX=shared-kernel (docs/guides/agents.md)"
+        )
     return Path(path)
 
 
