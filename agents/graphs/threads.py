@@ -308,7 +308,9 @@ async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRepor
             if report.state in UNFINISHED or await awaits_decision(client, saga_id):
                 unsettled.append(saga_id)
     if committed := committed[-REMEMBERED:]:
-        undone += await revoked_among(client, committed)
+        revoked = await revoked_among(client, committed)
+        undone += revoked
+        unsettled += [report.id for report in revoked if is_unsettled(report)]
     kept = tuple(saga_id for saga_id in committed if all(report.id != saga_id for report in undone))
     news = [report for report in undone if not undid_nothing(report)]
     return news, stamp.model_copy(update={"committed": kept, "unsettled": tuple(unsettled), "asks": ()})

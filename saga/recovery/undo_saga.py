@@ -37,7 +37,7 @@ from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaSta
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
-from countermand.saga.recovery.sagas import final_state, read_saga
+from countermand.saga.recovery.sagas import final_state, read_report, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 
 _WORKER_WITHIN = timedelta(seconds=15)
@@ -211,10 +211,15 @@ async def revocation(client: Client, saga_id: str) -> Revocation | None:
 
 
 async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaReport]:
-    """The reports of those sagas whose revocation Temporal lists as completed."""
+    """The reports of those sagas whose revocation Temporal lists. A running one is left out if no worker answers."""
     names = ", ".join(quoted(f"{REVOKE}{saga_id}") for saga_id in saga_ids)
-    runs = client.list_workflows(f"WorkflowId IN ({names}) AND ExecutionStatus = 'Completed'")
-    return [await client.get_workflow_handle_for(UndoSaga.run, run.id).result() async for run in runs]
+    reports: list[SagaReport] = []
+    async for run in client.list_workflows(f"WorkflowId IN ({names})"):
+        if run.status is WorkflowExecutionStatus.COMPLETED:
+            reports.append(await client.get_workflow_handle_for(UndoSaga.run, run.id).result())
+        elif run.status is WorkflowExecutionStatus.RUNNING and (report := await read_report(client, run.id)):
+            reports.append(report)
+    return reports
 
 
 async def resume_revocation(client: Client, saga_id: str) -> bool:

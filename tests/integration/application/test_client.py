@@ -1,5 +1,7 @@
 """Teams, plans, lookup, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
 
+import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ from countermand.operations import revoke
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from countermand.testing.servers import DEADLINE
 from tests.support.own_graphs import GO, THREAD, chain
 
 LENT: list[str] = []
@@ -76,6 +79,46 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
     *_, before_the_call, _ = graph.get_state_history(THREAD)
     with pytest.raises(SagaRolledBack, match="lent twice"), sagas.transaction():
         graph.invoke(None, before_the_call.config)
+
+
+async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Countermand, temporal_local: Client) -> None:
+    begun, may_end = threading.Event(), threading.Event()
+
+    def take_back_slowly(title: str) -> None:
+        begun.set()
+        may_end.wait(DEADLINE)
+        take_back(title)
+
+    @compensable(undo=take_back_slowly)
+    def lend_far_away(title: str) -> str:
+        LENT.append(title)
+        return title
+
+    def lend_first(state: MessagesState) -> dict[str, Any]:
+        if len(state["messages"]) == 1:
+            lend_far_away("Dune")
+        return {}
+
+    async with Countermand(lend_far_away, settings=sagas.settings) as library:
+        graph = library.wrap(chain(lend_first, checkpointer=InMemorySaver()))
+
+        async def before_the_next_message() -> str:
+            return (await graph.ainvoke(GO, THREAD))["messages"][-2].text
+
+        report = library.report(await graph.ainvoke(GO, THREAD))
+        assert report
+        revoking = asyncio.create_task(asyncio.to_thread(library.revoke, report.id, by="grace", reason="lent twice"))
+        try:
+            assert await asyncio.to_thread(begun.wait, DEADLINE)
+            await until(lambda: revoked_among(temporal_local, [report.id]))
+            assert "Still being undone: lend_far_away(title='Dune')" in await before_the_next_message()
+            assert LENT == ["Dune"]
+        finally:
+            may_end.set()
+            await revoking
+
+        assert "Undone: lend_far_away(title='Dune'). Nothing of it remains" in await before_the_next_message()
+        assert LENT == []
 
 
 def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Countermand) -> None:
