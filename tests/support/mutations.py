@@ -89,12 +89,16 @@ ALL = {
         for name, mutation in EXECUTOR.items()
         if name not in {"without the check for a swallowed cancel", "without the tombstone"}
     },
-    "simulation without the doubt about a refusal after an earlier attempt": _simulated(
-        Change(
-            "saga/execution/activities.py",
-            "if tool.effect is Effect.READ:\n            raise\n",
-            "if True:\n            raise\n",
-        )
+    "simulation without the doubt about a refusal after an earlier attempt": Mutation(
+        "tests/integration/simulation/test_simulation.py::test_a_refused_retry_does_not_hide_an_earlier_attempt",
+        (
+            Change(
+                "saga/execution/activities.py",
+                "if tool.effect is Effect.READ:\n            raise\n",
+                "if True:\n            raise\n",
+            ),
+        ),
+        "compensated, but still in effect",
     ),
     "simulation that takes an empty probe for a refusal": Mutation(
         _LATE,

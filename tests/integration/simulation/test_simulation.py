@@ -60,6 +60,12 @@ def test_no_attempt_that_a_retry_overtook_remains() -> None:
         run(plan, Faults(Random(seed), first=("late", "none", "refused")), cancelled_after=None)  # noqa: S311 - not a secret
 
 
+def test_a_refused_retry_does_not_hide_an_earlier_attempt() -> None:
+    plan = Plan(steps=(PlannedStep(tool="sim_charge"),))
+    for seed in range(6):
+        run(plan, Faults(Random(seed), first=("late", "refused")), cancelled_after=None)  # noqa: S311 - not a secret
+
+
 def test_a_lagging_probe_does_not_hide_an_attempt_that_has_just_ended() -> None:
     """The window for late calls begins when a paused attempt really ends, not when it is given up."""
     plan = Plan(steps=(PlannedStep(tool="sim_enrol"),))
