@@ -31,7 +31,7 @@ from countermand.agents.context.messages import Compaction, drop_oldest_turns, p
 from countermand.agents.context.session_cache import TEXT, ContextReader
 from countermand.agents.graphs.wrap import Wrapping
 from countermand.agents.serving.state import ChatGraph, added_messages, compaction_of, context_for, shown_values
-from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.serving.thread import TAKEOVER_DELAY, TURN, RunSaver, WriteAhead, last_checkpoint
 from countermand.agents.turn.messages import ThreadState
 from countermand.agents.turn.workflow import INTERRUPT, GraphTurn, Question, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
@@ -81,6 +81,7 @@ class Run(ABC):
         """Run the graph until it ends its turn, or has to wait. Call it in an activity."""
         given, start, head = self._given, self._turn.thread, self._given.checkpoint
         if head is None:
+            await asyncio.sleep(TAKEOVER_DELAY)
             head = await asyncio.to_thread(last_checkpoint, self._threads.store, self._thread, given.name)
         self._served.continues = bool(head)
         starts_turn = start.digest and not head

@@ -3,6 +3,7 @@
 """A served run's view of its thread: which checkpoint is the newest, and which ones it may write."""
 
 import base64
+import math
 import threading
 import time
 from collections import defaultdict
@@ -31,12 +32,14 @@ from countermand.agents.calls.transaction import Served, Transaction
 from countermand.cache.checkpoints import BlockingSaver
 from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope
 
-_TRUSTED_FOR = HEARTBEAT_TIMEOUT.total_seconds() / 2
-"""Seconds after Temporal confirms that a run is current during which the run can't have timed out."""
+_WRITE_LEASE = 1.5
+"""Seconds for which a run may start writes after it has asked Temporal whether it is current."""
+
+TAKEOVER_DELAY = _WRITE_LEASE + 0.5
+"""Seconds that a run waits before it reads a lost run's thread: that run's lease, and time for its last write."""
 
 _QUIET = 1.0
 """Seconds without a write after which no checkpoint is on its way, as in a subgraph with ``durability="exit"``."""
@@ -59,6 +62,7 @@ class WriteAhead(BaseCallbackHandler):
     - Before a write, the saga learns what no checkpoint shows: refusals, untrusted reads, and undeclared tools whose
       tasks would run again. A run whose calls all succeed, and that uses no such tool, has nothing to tell.
     - A run that has failed or was given up writes nothing. Its graph may have taken that error for a tool's answer.
+      A run can learn late that it was given up, so it writes only under a lease, which the next run waits out.
 
     Args:
         transaction: The run's transaction.
@@ -76,7 +80,7 @@ class WriteAhead(BaseCallbackHandler):
         self.decisions = transaction.decisions
         self._lock, self._written = threading.RLock(), threading.Condition()
         self._stored = defaultdict[str, set[str]](set)
-        self._writing, self._confirmed = 0, time.monotonic()
+        self._writing, self._lease_ends = 0, -math.inf
         self._saved = self._news()
 
     @override
@@ -125,17 +129,17 @@ class WriteAhead(BaseCallbackHandler):
         """
         transaction, served = self._transaction, self._served
         with self._lock, self.lost_in_outage():
-            if (now := time.monotonic()) > self._confirmed + _TRUSTED_FOR and not served.is_lost:
-                # This process may have been suspended, or cut off from Temporal.
-                served.is_lost |= not SyncCaller(transaction.engine.submit, lambda _: self._is_current()).wait()
-                self._confirmed = now
             if served.is_lost or transaction.state.failure is not None:
                 return False
             if (news := self._news()) != self._saved:
                 transaction.memo.risk = self._risk()
                 SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
                 self._saved = news
-            return True
+            while (now := time.monotonic()) > self._lease_ends and not served.is_lost:
+                # This process may have been suspended or cut off from Temporal, also while the answer was on its way.
+                served.is_lost |= not SyncCaller(transaction.engine.submit, lambda _: self._is_current()).wait()
+                self._lease_ends = now + _WRITE_LEASE
+            return not served.is_lost
 
     @contextmanager
     def lost_in_outage(self) -> Generator[None]:

@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 import threading
 import uuid
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,12 +16,15 @@ import pytest
 from langchain.agents.middleware import AgentState, after_model
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, AnyMessage
+from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import tool
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.sqlite import SqliteSaver
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import interrupt
+from langgraph.types import Command, interrupt
 from temporalio.client import Client
+from typing_extensions import override
 
 from countermand import Countermand, Policy, Principal, Trust, read_only
 from countermand.agents.calls.recorder import read_runs
@@ -285,6 +288,33 @@ async def test_a_run_that_was_given_up_writes_no_result(sagas: Countermand, desk
     await decide_approval(await sagas.client(), f"{saga_id}:a1", granted=True, by="grace", reason="7A")
 
     assert ((await saying).text, desk.booked) == ("Booked 7A.", ["flight"])
+
+
+async def test_a_run_that_was_given_up_has_stopped_writing_when_the_next_one_reads(sagas: Countermand) -> None:
+    is_writing, is_taken_over = threading.Event(), threading.Event()
+
+    class Watched(SqliteSaver):
+        @override
+        def list(self, config: RunnableConfig | None, **options: Any) -> Iterator[CheckpointTuple]:
+            found = [*super().list(config, **options)]
+            is_taken_over.set()
+            return iter(found)
+
+    def spin(state: MessagesState) -> Command[Any]:
+        is_writing.set()
+        return Command(update=state, goto=END if is_taken_over.is_set() else "spin")
+
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as connection:
+        store = Watched(connection)
+        graph = StateGraph(MessagesState).add_node(spin).add_edge(START, "spin").compile(store)
+        chat = sagas.chat(sagas.serve(graph.with_config(recursion_limit=10**6), name="spinner"))
+        saying = asyncio.create_task(chat.asay("go"))
+        await asyncio.to_thread(is_writing.wait)
+        await give_up(await sagas.client(), f"{chat.session}/t1")
+
+        assert (await saying).ending == "no_effect"
+        steps = [saved.metadata.get("step") for saved in store.list(_thread(chat.session))]
+    assert len(steps) == len(set(steps))
 
 
 def calling_together(*calls: str, tools: list[Any]) -> Any:

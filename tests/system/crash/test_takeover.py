@@ -26,7 +26,10 @@ from tests.system.crash.judge import violations
 from tests.system.crash.testbed import CrashTestbed
 
 WITHIN_S = 10.0
-"""Temporal notices the loss after 3 s, and moves the workflow after 1 s more. The rest is for a busy machine."""
+"""Temporal notices the loss after 3 s and moves the workflow after 1 s more, and the next run waits 2 s.
+
+The rest is for a busy machine.
+"""
 
 ASKING = ORDER_TEAM.model_copy(
     update={"policy": Policy(all_or_none=ORDER_TEAM.policy.all_or_none, approvals={"capture_payment": "always"})}
