@@ -73,7 +73,8 @@ async def approve_and_resume(served: Served, session: str) -> None:
 
 
 async def test_streams_end_with_their_token_although_nothing_happens(served: Served) -> None:
-    door, soon = served.site.door, {"expires": time.time() + 1}
+    # The token must outlast the start of the server and the first event, which take over a second on a busy machine.
+    door, soon = served.site.door, {"expires": time.time() + 5}
     door = replace(door, users={name: user.model_copy(update=soon) for name, user in door.users.items()})
     async with with_policy(served, Policy(), door) as expiring, httpx2.AsyncClient(headers=HEADERS) as client:
         live = await client.get(f"{expiring.url}/api/live?topic=approvals")
