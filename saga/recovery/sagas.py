@@ -181,14 +181,14 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         report = held.saga if held else None
     else:
         report = await read_report(client, last.id)
-    state = last.typed_search_attributes.get(SAGA_STATE)
+    state = _state_of(last)
     # Without a worker to answer the query, the record still has the cause and the residuals.
     closed = None
     with suppress(AuditError):
         closed = None if report else await read_closed(client, saga_id)
     outcome = report or (closed if closed and closed.state == state else None)
-    if report is None and state not in {None, SagaState.OPEN}:
-        report = await _recorded_report(client, saga_id, SagaState(state))
+    if report is None and state is not None and state is not SagaState.OPEN:
+        report = await _recorded_report(client, saga_id, state)
     # No history shows that an undo is no longer retried.
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
     steps = [
@@ -197,7 +197,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     ]
     return SagaDetail(
         id=saga_id,
-        state=report.state if report else SagaState(state) if state else None,
+        state=report.state if report else state,
         running=any(
             execution.status is WorkflowExecutionStatus.RUNNING and execution.id == saga_id for execution in executions
         ),
@@ -215,8 +215,15 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
 async def read_state(client: Client, saga_id: str) -> SagaState | None:
     """A saga's current state, which needs no worker; None if Temporal does not have it."""
     executions = await workflows_of(client, saga_id)
-    state = executions[-1].typed_search_attributes.get(SAGA_STATE) if executions else None
-    return SagaState(state) if state else None
+    return _state_of(executions[-1]) if executions else None
+
+
+def _state_of(execution: WorkflowExecution) -> SagaState | None:
+    if state := execution.typed_search_attributes.get(SAGA_STATE):
+        return SagaState(state)
+    # A recovery, a revocation or a residuals workflow publishes its state only once a worker has begun it.
+    undoes = execution.id != saga_id_of(execution.id) and execution.status is WorkflowExecutionStatus.RUNNING
+    return SagaState.COMPENSATING if undoes else None
 
 
 async def _recorded_report(client: Client, saga_id: str, state: SagaState) -> SagaReport | None:

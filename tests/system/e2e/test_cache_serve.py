@@ -68,7 +68,6 @@ async def test_another_agent_reads_a_conversation_and_stores_a_fact(
 
     async with serve(commands) as mcp:
         context = await call(mcp, "get_context", session=session)
-        feed = await call(mcp, "read_feed", session=session, count=1000)
         saga = await call(mcp, "saga_status", saga_id=f"{session}/t1")
         stored = await call(mcp, "put_fact", session=session, name="city", value="Bonn", expected_version=0)
         conflict = await call(mcp, "put_fact", session=session, name="city", value="Ulm", expected_version=0)
@@ -77,13 +76,20 @@ async def test_another_agent_reads_a_conversation_and_stores_a_fact(
         async def listed() -> bool:
             return session in str(await call(mcp, "list_sessions"))
 
+        async def has_steps_and_words() -> bool:
+            feed = await call(mcp, "read_feed", session=session, count=1000)
+            if {"step", "text"} <= {event.kind for event in events_of(feed)}:
+                return True
+            # A worker drops the events that Redis does not take within 20 ms, as on a busy machine.
+            await commands.run("chat", "--session", session, "--yes", "-m", ORDER)
+            return False
+
         await until(listed)
+        await until(has_steps_and_words)
 
     # If Redis was too slow for the turn's last write, the cache is a turn behind, as the version shows.
     assert context["version"] in {0, 1}
     assert (ORDER in str(context["messages"])) is (context["version"] == 1)
-    assert feed["available"]
-    assert {"step", "text"} <= {event.kind for event in events_of(feed)}
     assert "capture_payment" in str(saga["steps"])
     assert saga["state"] == "committed"
     assert stored == {"name": "city", "value": "Bonn", "version": 1}

@@ -1,13 +1,17 @@
 import asyncio
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from temporalio.client import Client
 
-from countermand import CountermandError, SagaState
+from countermand import CountermandError, Plan, SagaState
 from countermand.runtime.worker import build_worker
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import NotRevocable, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revocation, revoke
+from countermand.testing import until
+from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
@@ -64,6 +68,25 @@ async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
         await revoke(saga_env.client, failed.id, by="ada", actor="operator:ada", reason="?")
     with pytest.raises(NotRevocable, match="does not exist"):
         await revoke(saga_env.client, "no-such-saga", by="ada", actor="operator:ada", reason="?")
+
+
+async def test_a_saga_is_compensating_before_a_worker_begins_its_revocation(
+    temporal_local: Client, world: WorldUnderTest
+) -> None:
+    async with served(temporal_local, world) as env:
+        plan = Plan(steps=ORDER_PLAN[:2])
+        execute = partial(execute_plan, env.client, plan, task_queue=env.task_queue, idempotency_key=env.new_id())
+        placed = await execute()
+
+    waiting = asyncio.create_task(revoke(env.client, placed.id, by="ada", actor="user", reason="wrong"))
+    await until(partial(revocation, env.client, placed.id))
+    waiting.cancel()
+    repeat = await execute()
+    async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
+        await env.client.get_workflow_handle(f"revoke/{placed.id}").result()
+
+    assert (placed.state, repeat.state) == (SagaState.COMMITTED, SagaState.COMPENSATING)
+    assert await world.active_effects() == []
 
 
 async def test_a_revocation_says_so_if_no_worker_has_its_undos(temporal_local: Client, world: WorldUnderTest) -> None:
