@@ -108,8 +108,10 @@ async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
 async def test_a_swarm_leaves_exactly_its_committed_writes(env: SagaEnv, full: bool) -> None:
     letters = "ccf" * (20 if full else 3)
 
-    await asyncio.gather(*(env.run_plan(append(letter), *[REFUSED] * (letter == "f")) for letter in letters))
+    reports = await asyncio.gather(*(env.run_plan(append(one), *[REFUSED] * (one == "f")) for one in letters))
 
+    # First, so that a lost write can be told from a saga that an overloaded machine has refused as busy.
+    assert pages["a"] == "c" * sum(report.state is SagaState.COMMITTED for report in reports)
     assert pages["a"] == letters.replace("f", "")
     history = await env.client.get_workflow_handle(LOCKS).fetch_history()
     await Replayer(workflows=[], plugins=[CountermandPlugin(SERVED)]).replay_workflow(history)
