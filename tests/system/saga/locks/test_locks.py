@@ -110,7 +110,7 @@ async def test_a_swarm_leaves_exactly_its_committed_writes(env: SagaEnv, full: b
 
     reports = await asyncio.gather(*(env.run_plan(append(one), *[REFUSED] * (one == "f")) for one in letters))
 
-    # First, so that a lost write can be told from a saga that an overloaded machine has refused as busy.
+    # First, because a lost write is worse than a saga that an overloaded machine has refused as busy.
     assert pages["a"] == "c" * sum(report.state is SagaState.COMMITTED for report in reports)
     assert pages["a"] == letters.replace("f", "")
     history = await env.client.get_workflow_handle(LOCKS).fetch_history()
