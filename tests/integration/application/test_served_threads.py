@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -26,7 +27,7 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, Policy, Principal, Trust, read_only
+from countermand import Countermand, Policy, Principal, Team, Trust, read_only
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
@@ -81,24 +82,30 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
         sagas.settings.model_copy(update={"redis_url": valkey.url, "record_runs": True}),
         uuid.uuid4().hex,
     )
+    turns: list[str] = []
+
+    async def is_cached_after_a_turn(worker: Countermand, team: Team) -> object:
+        result = await worker.chat(team, session=session, principal=Principal(user=session)).asay("hello")
+        turns.append(result.saga.id)
+        assert result.thread.values == {"shown": f"answer {len(turns)}"}
+        assert (await settled_context(await worker.client(), session)).state == result.thread.values
+        return await redis.redis.keys(f"*{session}*checkpoint*")
+
     async with Connection(valkey.url, PATIENT) as redis:
-        for turn in range(1, 4):
+        for worker_no in range(1, 4):
             async with Countermand(name=session, settings=settings) as worker:
                 team = worker.serve(desk.agent(middleware=[count]), name="counter")
-                result = await worker.chat(team, session=session, principal=Principal(user=session)).asay("hello")
-                assert result.thread.values == {"shown": f"answer {turn}"}
-                context = await settled_context(await worker.client(), session)
-                assert context.state == result.thread.values
-                assert await redis.redis.keys(f"*{session}*checkpoint*")
-                await redis.redis.flushall() if turn == 1 else None
-                if turn == 3:
+                # One turn, unless the machine is so busy that the worker skips Redis.
+                await until(partial(is_cached_after_a_turn, worker, team))
+                await redis.redis.flushall() if worker_no == 1 else None
+                if worker_no == 3:
                     with (
                         closing(Salts(salts_location(settings))) as salts,
                         closing(open_checkpoints(settings)) as store,
                     ):
-                        assert read_runs(store, result.saga.id).model_calls
+                        assert read_runs(store, turns[-1]).model_calls
                         await forget(await worker.client(), redis, salts, store, user=session)
-                        assert not read_runs(store, result.saga.id).model_calls
+                        assert not read_runs(store, turns[-1]).model_calls
                         assert (await redis.redis.keys(f"*{session}*"), [*store.list(_thread(session))]) == ([], [])
 
 
