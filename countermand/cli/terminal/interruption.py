@@ -17,6 +17,9 @@ from countermand.cli.terminal.signals import on_signals
 MAX_SIGNALS = 3
 """The number of signals that end a process whose task does not stop."""
 
+_WAKE_EVERY = 0.2
+"""Seconds between two checks for a signal at a prompt."""
+
 at_exit = ExitStack()
 """What is closed after the command: its process ends without Python's exit hooks."""
 
@@ -57,6 +60,24 @@ def exit_code() -> int:
 def exit_requested() -> bool:
     """Whether the last signal ends the whole command. Ctrl-C only stops the current turn."""
     return _interruption.last not in (None, signal.SIGINT)
+
+
+def read_input(prompt: str = "") -> str:
+    """Read a line from standard input, like ``input``, without missing a signal.
+
+    ``input`` runs a signal's handler only when its wait is interrupted. A signal that arrives between the prompt and
+    the wait, or in another thread, would be delayed until the next line. A timer therefore interrupts the wait.
+
+    Raises:
+        KeyboardInterrupt: A signal arrived.
+        EOFError: The input has ended.
+    """
+    signal.signal(signal.SIGALRM, lambda _number, _frame: None)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, _WAKE_EVERY, _WAKE_EVERY)
+        return input(prompt)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:

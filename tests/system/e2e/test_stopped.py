@@ -113,21 +113,23 @@ async def test_closing_the_terminal_undoes_the_current_order(
 
     os.close(end)
 
-    assert await asyncio.to_thread(os.waitpid, process, 0) == (process, 129 << 8)
+    assert await exit_code_of(process) == 129
     assert await embedded_world.active_effects() == []
     assert "payments.authorize" in await embedded_world.operations()
 
 
-async def test_sigterm_at_the_prompt_exits(commands: Commands, running: Running) -> None:
+@pytest.mark.parametrize("thread", [0, -1], ids=["main thread", "another thread"])
+async def test_sigterm_at_the_prompt_exits(commands: Commands, running: Running, thread: int) -> None:
+    """A signal to another thread does not interrupt the wait for a key, like one that arrives just before it."""
     assert running.endpoints
     process, end = in_a_terminal(commands, "chat")
     shown = b""
     while b"you> " not in shown:
         shown += await asyncio.to_thread(os.read, end, 1024)
 
-    os.kill(process, signal.SIGTERM)
+    os.kill(threads_of(process)[thread], signal.SIGTERM)
 
-    assert await asyncio.to_thread(os.waitpid, process, 0) == (process, 143 << 8)
+    assert await exit_code_of(process) == 143
     with suppress(OSError):  # on Linux, the end of the output
         shown += await asyncio.to_thread(os.read, end, 1024)
     os.close(end)
@@ -141,6 +143,21 @@ def in_a_terminal(commands: Commands, *arguments: str) -> tuple[int, int]:
         os.environ["COUNTERMAND_STATE_FOLDER"] = str(commands.folder)
         os.execv(commands.python, [commands.python, "-m", "countermand", *arguments])  # noqa: S606
     return process, end
+
+
+def threads_of(process: int) -> list[int]:
+    """The ids of a process's threads on Linux, the main thread first."""
+    return [int(task.name) for task in Path(f"/proc/{process}/task").iterdir()]
+
+
+async def exit_code_of(process: int) -> int:
+    """Wait for a child process. One that does not end in time is killed, and its code is -9."""
+    ending = asyncio.create_task(asyncio.to_thread(os.waitpid, process, 0))
+    await asyncio.wait({ending}, timeout=DEADLINE)
+    if not ending.done():
+        os.kill(process, signal.SIGKILL)
+    _, status = await ending
+    return os.waitstatus_to_exitcode(status)
 
 
 async def test_a_signal_stops_watching_a_swarm_but_not_the_swarm(

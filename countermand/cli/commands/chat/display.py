@@ -13,7 +13,7 @@ from rich.text import Text
 from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import INTERRUPT
 from countermand.cli.terminal.console import one_line, visible
-from countermand.cli.terminal.interruption import exit_requested
+from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.activity_inputs import PlanScript
 from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport
 from countermand.saga.model.types import Outcome
@@ -112,7 +112,7 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
 
 def _read(prompt: str) -> str:
     try:
-        return input(prompt).strip()
+        return read_input(prompt).strip()
     except EOFError:
         return ""
     except KeyboardInterrupt:

@@ -323,7 +323,7 @@ def _input_lines() -> Iterator[str]:
         if prompt:
             stdout().print()  # separates the turns
         try:
-            line = input(prompt)
+            line = interruption.read_input(prompt)
         except EOFError:
             return
         except KeyboardInterrupt:

@@ -47,6 +47,7 @@ from countermand.cli.terminal.console import (
     stdout,
     worst,
 )
+from countermand.cli.terminal.interruption import read_input
 from countermand.runtime.client import options_of
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.policy import in_major_units
@@ -317,7 +318,7 @@ def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -
 def _yes(question: str) -> bool:
     stderr().print(f"{question} [y/N] ", end="", soft_wrap=True)
     try:
-        return input().strip().lower() in {"y", "yes"}
+        return read_input().strip().lower() in {"y", "yes"}
     except EOFError:
         return False
 
