@@ -264,7 +264,8 @@ class _Checker:
     async def _beside_others(self) -> Trial:
         """Commit the conversation three times, revoke one, and check that its undos leave the other two intact.
 
-        It is no gap if the conversation can't commit three times, as when it takes the only seat.
+        It is no gap if the conversation can't commit three times, as when it takes the only seat, or if an undo
+        refuses to erase a later customer's write.
         """
         async with self._running(FaultPoint(Fault.OTHER_CUSTOMERS)) as run:
             customers: list[list[str]] = []
@@ -283,9 +284,14 @@ class _Checker:
             # Any other value that all have changed can only be restored in reverse order.
             revoked = 1 if shared == counters else 2
             await run.revoke(customers[revoked])
-            after, is_refused = await run.injector.state(), bool(counters and run.left())
+            after = await run.injector.state()
+            await run.revoke(customers[2])
+            # An undo may refuse to erase a later write, even one of the same value, which no state shows.
+            # Nothing was written after the newest customer, whose undos must therefore succeed.
+            is_refused = bool(run.left()) and not any(write.call.saga_id in customers[2] for write, _ in run.left())
             await run.revoke([] if is_refused else [*run.reports])
-            expected = states[-1] | ({} if is_refused else {path: states[2][path] for path in counters})
+            counted_back = counters & differing(states[-1], after) if is_refused else counters
+            expected = states[-1] | {path: states[2][path] for path in counted_back}
             if harmed := differing(expected, after) - (own[revoked] - counters):
                 undone = [write for write in run.injector.writes if write.undo_changed & harmed]
                 fix = _FIXES["others"].format(undone[0].tool.name) if undone else _FIXES["outside"]

@@ -17,7 +17,7 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
 
-from countermand import Countermand, CountermandError, Guarantees, compensable, irreversible, read_only
+from countermand import Countermand, CountermandError, Guarantees, ToolRefused, compensable, irreversible, read_only
 from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, Recording, check
 from countermand.tools import SagaTool
 
@@ -290,6 +290,45 @@ def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
 
     assert report.passed, str(report)
     assert (agency.rows, agency.seats) == ({}, 95)
+
+
+@pytest.mark.parametrize("takes_a_seat", [False, True])
+def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_seat: bool) -> None:
+    agency, writers = Agency(rows={1: "old address"}), list[tuple[str, str]]()
+
+    @tool
+    def move(item: str, idempotency_key: str) -> None:
+        """Change the address."""
+        writers.append((idempotency_key, agency.rows[1]))
+        agency.rows[1] = item
+
+    def move_back(key: str) -> None:
+        if writers[-1][0] != key:
+            raise ToolRefused("the address was changed since")
+        agency.rows[1] = writers.pop()[1]
+
+    tools = [compensable(undo=move_back, guarantees=FENCED)(move)]
+    tools += undo_restores_the_old_stock(agency, repaired=True) if takes_a_seat else []
+
+    report = report_of(agency, tools, faults=[Fault.OTHER_CUSTOMERS])
+
+    assert report.passed, str(report)
+    assert report.trials[-1].remains == ("an undo refuses to erase later changes",)
+    assert (agency.rows, agency.seats) == ({1: "old address"}, 99)
+
+
+def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
+    agency = Agency()
+
+    def cancel(key: str) -> None:
+        if len(agency.rows) > 1:
+            raise ToolRefused("several bookings match")
+        agency.cancel(key)
+
+    report = report_of(agency, [booking(agency, undo=cancel)], faults=[Fault.OTHER_CUSTOMERS])
+
+    assert [bool(trial.fix) for trial in report.trials] == [False, True]
+    assert "several bookings match" in report.trials[-1].fix
 
 
 def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:

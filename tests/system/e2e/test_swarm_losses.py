@@ -5,6 +5,7 @@ import os
 import signal
 import uuid
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 from countermand import SagaState
@@ -14,7 +15,7 @@ from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
 from countermand.saga.model.ids import without_execution
 from countermand.settings import Settings
-from countermand.testing.servers import until
+from countermand.testing.servers import DEADLINE, until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED
@@ -87,7 +88,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
             except (NoSuchSwarm, SwarmUnresponsive):
                 return False
 
-        await until(ended)
+        await until(ended, within=timedelta(seconds=DEADLINE + count))
 
     # Few at a time, so that most lines have not begun when their driver is killed.
     run = ("swarm", "run", str(file), "--batch", disturbed, "--concurrency", concurrency, "--json")

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.operations import Choice, Decision, decide
+from countermand.operations import Choice, Decision, decide, settled
 from countermand.saga.model.policy import Limit, Money
 from countermand.testing import Fault, until
 from countermand.tools.providers.aws.load_balancers import Target
@@ -139,7 +139,7 @@ async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: DemoEnv, full: 
         for times in (1, 5) if full else (1,):
             await saga_env.world.reset()
             fault = await saga_env.world.fault(operation, kind, effect=effect, times=times)
-            report = await saga_env.run_plan(*UNTIL_THE_MAIL)
+            report = await settled(saga_env.client, await saga_env.run_plan(*UNTIL_THE_MAIL))
             found, shown = await in_effect(saga_env), f"{operation} {kind} {effect} {times}: {report}"
             assert await saga_env.world.fired(fault), shown
             assert (report.state, found) in [(SagaState.COMMITTED, PLACED), (SagaState.COMPENSATED, [])], shown
