@@ -118,4 +118,5 @@ def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop:
 
         report = check(sagas, converse, state=shop.snapshot, faults=faults)
 
-        assert sum(trial.fault is Fault.LOST_ANSWER for trial in report.trials) == len(plan.accepted)
+        # The answer of a write that the shop refuses can be lost too.
+        assert sum(trial.fault is Fault.LOST_ANSWER for trial in report.trials) == len(plan.actions)
