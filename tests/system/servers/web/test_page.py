@@ -290,7 +290,8 @@ async def test_the_end_of_a_conversation_is_above_the_composer(
     await page.get_by_label("Your message").fill("hello")
     await page.keyboard.press("Enter")
     await expect(page.locator(".answer")).to_have_count(2)
-    await page.wait_for_function(f"{_GAP} > 0")
+    # Not `page.wait_for_function`: it polls with `eval`, which the page's Content Security Policy forbids.
+    await until(lambda: page.evaluate(f"{_GAP} > 0"))
 
 
 async def test_a_hostile_text_is_only_text(page: Page, served: Served, script: Callable[..., str]) -> None:
