@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, combinations, groupby, pairwise
+from itertools import chain, groupby
 from typing import Any, cast
 
 from temporalio.client import Client, WorkflowFailureError
@@ -35,7 +35,7 @@ _FIXES = {
     "probe": "{}: declare probe=, so that a lost answer needs no person",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
-    "others": "{}: its undo changes more than its call did: undo only that effect, by 'key' or by 'result'",
+    "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or list it in Countermand()",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
@@ -206,6 +206,16 @@ class _Run:
         """Return the state paths that irreversible calls have changed; those changes are meant to remain."""
         return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
 
+    def harm(self, expected: State, found: State, ignored: Collection[str] = ()) -> Trial | None:
+        """Return the gap of the run with other customers, if its undos have left another state than expected."""
+        if not (harmed := differing(expected, found).difference(ignored, self.final_paths())):
+            return None
+        writes = self.injector.writes
+        fixes = [_FIXES["others"].format(write.tool.name) for write in writes if write.undo_changed & harmed]
+        fixes += [_FIXES["undo"].format(write.tool.name) for write in writes if write.changed & harmed]
+        remains, fix = _shown(harmed, expected, found), next(iter(fixes), _FIXES["outside"])
+        return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+
     def _patience(self) -> float:
         return max(write.tool.late_window.total_seconds() for write in self.injector.writes)
 
@@ -262,10 +272,10 @@ class _Checker:
             return await self._judge(step, run)
 
     async def _beside_others(self) -> Trial:
-        """Commit the conversation three times, revoke one, and check that its undos leave the other two intact.
+        """Commit the conversation three times, revoke the second and then the third, and look for harm to the others.
 
-        It is no gap if the conversation can't commit three times, as when it takes the only seat, or if an undo
-        refuses to erase a later customer's write.
+        In that order, an undo that writes an old value back leaves a wrong one. It is no gap if the conversation
+        can't commit three times, as when it takes the only seat, or if the second's undos refuse and change nothing.
         """
         async with self._running(FaultPoint(Fault.OTHER_CUSTOMERS)) as run:
             customers: list[list[str]] = []
@@ -278,25 +288,28 @@ class _Checker:
                     await run.revoke([*run.reports])
                     why_not = f"not tried, since it can't be repeated: {why_not or 'it makes no call'}"
                     return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(why_not,))
-            own = [*map(differing, states, states[1:])]
-            shared = {path for one, other in combinations(own, 2) for path in one & other} - run.final_paths()
-            counters = {path for path in shared if _counts_evenly([state.get(path, 0) for state in states])}
-            # Any other value that all have changed can only be restored in reverse order.
-            revoked = 1 if shared == counters else 2
-            await run.revoke(customers[revoked])
-            after = await run.injector.state()
+            await run.revoke(customers[1])
+            between = await run.injector.state()
             await run.revoke(customers[2])
-            # An undo may refuse to erase a later write, even one of the same value, which no state shows.
-            # Nothing was written after the newest customer, whose undos must therefore succeed.
-            is_refused = bool(run.left()) and not any(write.call.saga_id in customers[2] for write, _ in run.left())
+            after, left = await run.injector.state(), run.left()
+            # Nothing was written after the third customer, whose undos must therefore succeed.
+            is_refused = bool(left) and all(
+                write.call.saga_id in customers[1] and (write.was_refused or residual.status is ResidualStatus.WAITING)
+                for write, residual in left
+            )
             await run.revoke([] if is_refused else [*run.reports])
-            counted_back = counters & differing(states[-1], after) if is_refused else counters
-            expected = states[-1] | {path: states[2][path] for path in counted_back}
-            if harmed := differing(expected, after) - (own[revoked] - counters):
-                undone = [write for write in run.injector.writes if write.undo_changed & harmed]
-                fix = _FIXES["others"].format(undone[0].tool.name) if undone else _FIXES["outside"]
-                remains = _shown(harmed, expected, after)
-                return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+            if left and not is_refused:
+                return await self._judge("all", run)
+            first, second, third = (paths - run.final_paths() for paths in map(differing, states, states[1:]))
+            # What only one other customer has changed is theirs, unless it is an item of a list that all change:
+            # such an item has a new path after each change.
+            not_theirs = second | (first & third)
+            if first & second == second & third and (gap := run.harm(states[3], between, ignored=not_theirs)):
+                return gap
+            undone = [write for write in run.injector.writes if write.was_undone and write.call.saga_id in customers[1]]
+            partly = {path for write in undone for path in write.changed}
+            if gap := run.harm(states[2], after, ignored=partly) if is_refused else run.harm(states[1], after):
+                return gap
             if is_refused:
                 return Trial(
                     step="all", fault=Fault.OTHER_CUSTOMERS, remains=("an undo refuses to erase later changes",)
@@ -406,12 +419,6 @@ def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
                         FaultPoint(fault, tool.name, write.earlier),
                     )
             pivoted |= write.is_irreversible
-
-
-def _counts_evenly(values: Sequence[Any]) -> bool:
-    """Whether each conversation has changed a number by the same amount, as with a stock level."""
-    are_numbers = all(type(value) in {int, float} for value in values)
-    return are_numbers and len({round(after - before, 6) for before, after in pairwise(values)}) == 1
 
 
 def _cut(text: str, length: int) -> str:

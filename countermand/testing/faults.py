@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar, cast
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 from temporalio import activity
+from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
@@ -45,7 +46,7 @@ class Fault(StrEnum):
         KILL: The process dies after the call, so the undos get only what the saga has recorded.
         FAILING_UNDO: The undo takes effect but its answer is lost, so it is repeated.
         REPEATED_REQUEST: The provider gets the call twice with the same key. Only for idempotent tools.
-        OTHER_CUSTOMERS: The same conversation commits three times, and one of them is revoked.
+        OTHER_CUSTOMERS: The same conversation commits three times, and the second is revoked first.
     """
 
     NONE = "none"
@@ -75,6 +76,7 @@ class Write:
         changed: The paths of the state that its call has changed.
         undo_changed: The paths that its undos have changed.
         was_undone: Whether one of its undos has returned.
+        was_refused: Whether its last undo has raised ``ToolRefused``, and none has changed the state.
     """
 
     tool: AnyTool
@@ -86,6 +88,7 @@ class Write:
     changed: set[str] = field(default_factory=set[str])
     undo_changed: set[str] = field(default_factory=set[str])
     was_undone: bool = False
+    was_refused: bool = False
 
     @property
     def is_irreversible(self) -> bool:
@@ -241,8 +244,12 @@ class FaultInjector(ToolInterceptor):
             if error := self._early_undo.exception():
                 raise failure(getattr(error, "message", repr(error)))
             return self._early_undo.result()
-        async with self._noting(write.undo_changed):
-            output = await run()
+        try:
+            async with self._noting(write.undo_changed):
+                output = await run()
+        except ApplicationError as error:
+            write.was_refused = error.type == REFUSED and not write.undo_changed
+            raise
         is_first, write.was_undone = not write.was_undone, True
         if write is self.target and self.point.fault is Fault.FAILING_UNDO and is_first:
             raise failure(_INJECTED, final=False)

@@ -331,6 +331,61 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     assert "several bookings match" in report.trials[-1].fix
 
 
+@pytest.mark.parametrize(
+    ("flaw", "shown"),
+    [
+        ("crashes", "KeyError"),
+        ("refuses halfway", "a later booking exists"),
+        ("erases the others", "rows 42 is gone, not flight"),
+    ],
+)
+def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
+    agency = Agency()
+
+    def cancel(key: str) -> None:
+        own = agency.keys[key] or 0
+        if own == max(agency.rows):
+            agency.cancel(key)
+            if flaw == "erases the others":
+                agency.rows.clear()
+            return
+        if flaw == "crashes":
+            raise KeyError(own)
+        if flaw == "refuses halfway":
+            agency.rows[own] = "cancelling"
+        raise ToolRefused("a later booking exists")
+
+    report = report_of(agency, [booking(agency, undo=cancel)], faults=[Fault.OTHER_CUSTOMERS])
+
+    assert [bool(trial.fix) for trial in report.trials] == [False, True]
+    assert shown in str(report)
+
+
+@pytest.mark.parametrize("repaired", [False, True])
+@pytest.mark.parametrize("shape", ["a row in a list", "a text"])
+def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
+    agency = Agency()
+
+    def state() -> object:
+        return f"{agency.seats} seats" if shape == "a text" else [{"seats": agency.seats}]
+
+    tools = undo_restores_the_old_stock(agency, repaired=repaired)
+    report = report_of(agency, tools, state=state, faults=[Fault.OTHER_CUSTOMERS])
+
+    assert [bool(trial.fix) for trial in report.trials] == [False, not repaired]
+
+
+def test_a_value_that_follows_from_all_bookings_belongs_to_no_customer() -> None:
+    agency = Agency()
+
+    def state() -> object:
+        return {"rows": agency.rows, "double rooms": (len(agency.rows) + 1) // 2}
+
+    report = report_of(agency, [booking(agency)], state=state, faults=[Fault.OTHER_CUSTOMERS])
+
+    assert report.passed, str(report)
+
+
 def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
     agency, sagas = Agency(), Countermand(name="agency")
     book = cast("Runnable[Any, Any]", booking(agency, name="book_in_this_process"))
