@@ -8,7 +8,7 @@ import pytest
 from countermand import Countermand, SagaState, Team
 from countermand.agents import TurnResult
 from countermand.saga import Compensation
-from countermand.testing import Fault, SagaEnv, ScriptStep, check
+from countermand.testing import CheckFailed, Fault, SagaEnv, ScriptStep, check
 from retail_desk.seed import fill, records
 from retail_desk.tools import TOOLS
 
@@ -116,7 +116,13 @@ def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop:
         def converse(plan: Plan = plan) -> None:
             sagas.chat(team, model=script(*plan.script)).say(MESSAGE, confirmed=True)
 
-        report = check(sagas, converse, state=shop.snapshot, faults=faults)
+        try:
+            report = check(sagas, converse, state=shop.snapshot, faults=faults)
+        except CheckFailed as failed:
+            report = failed.report
 
+        # tau2's plan 110 sets an address to what it is already, so no state can verify that write's undo.
+        gaps = {trial.fix.partition(",")[0] for trial in report.trials if trial.fix} | {*report.undeclared}
+        assert gaps == ({"modify_user_address: nothing shows its effect"} if plan.id == "110" else set()), str(report)
         # The answer of a write that the shop refuses can be lost too.
         assert sum(trial.fault is Fault.LOST_ANSWER for trial in report.trials) == len(plan.actions)
