@@ -2,8 +2,9 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
+from typing import TypeVar
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError, WorkflowHandle
@@ -23,6 +24,8 @@ from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaRepor
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.recovery.sagas import read_saga, read_state
+
+T = TypeVar("T")
 
 FILE_MEMO = "file"
 """The memo of a swarm's workflow that holds the name of the batch's file."""
@@ -306,40 +309,59 @@ async def read_swarm(client: Client, batch_id: str) -> SwarmStatus | SwarmState 
         SwarmUnresponsive: It is running, but no worker responds for it.
     """
     handle = handle_of(client, batch_id)
-    try:
+
+    async def read() -> SwarmStatus | SwarmState | None:
         now = await handle.describe()
         if now.status is WorkflowExecutionStatus.RUNNING:
             return await handle.query(Swarm.status, rpc_timeout=QUERY_TIMEOUT)
-        if now.status is WorkflowExecutionStatus.COMPLETED:
-            return await handle.result()
-    except RPCError as error:
-        if error.status is not RPCStatusCode.NOT_FOUND:
-            raise SwarmUnresponsive(
-                f"no worker responds for batch {batch_id!r}: check that one is running ({error})"
-            ) from error
-    return None
+        return await handle.result() if now.status is WorkflowExecutionStatus.COMPLETED else None
+
+    return await if_found(_answer(batch_id, read()))
 
 
 async def read_swarm_with_retries(client: Client, batch_id: str) -> SwarmStatus | SwarmState | None:
-    """Call ``read_swarm`` until it answers, for up to ``MAX_SILENCE``: the worker may be slow or restarting."""
+    """Call ``read_swarm`` until it answers, for up to ``MAX_SILENCE``."""
+    return await _with_retries(lambda: read_swarm(client, batch_id))
+
+
+async def read_ended_attempts(client: Client, known: SwarmStatus | SwarmState) -> EndedAttempts:
+    """All attempts of a swarm that have ended.
+
+    Raises:
+        SwarmUnresponsive: The swarm is running, but no worker has responded for ``MAX_SILENCE``.
+    """
+    if isinstance(known, SwarmState):
+        return known.ended
+    handle, ended = handle_of(client, known.batch.id), EndedAttempts()
+    while more := await _with_retries(
+        lambda: _answer(known.batch.id, handle.query(Swarm.ended, len(ended), rpc_timeout=QUERY_TIMEOUT))
+    ):
+        ended.extend(more)
+    return ended
+
+
+async def _answer(batch_id: str, request: Awaitable[T]) -> T:
+    """Await a request about a swarm. Any error of Temporal except NOT_FOUND is raised as ``SwarmUnresponsive``."""
+    try:
+        return await request
+    except RPCError as error:
+        if error.status is RPCStatusCode.NOT_FOUND:
+            raise
+        raise SwarmUnresponsive(
+            f"no worker responds for batch {batch_id!r}: check that one is running ({error})"
+        ) from error
+
+
+async def _with_retries(read: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a read while the swarm is unresponsive, for up to ``MAX_SILENCE``: its worker may be restarting."""
     until = asyncio.get_running_loop().time() + MAX_SILENCE.total_seconds()
     while True:
         try:
-            return await read_swarm(client, batch_id)
+            return await read()
         except SwarmUnresponsive:
             if asyncio.get_running_loop().time() > until:
                 raise
         await asyncio.sleep(POLL_INTERVAL.total_seconds())
-
-
-async def read_ended_attempts(client: Client, known: SwarmStatus | SwarmState) -> EndedAttempts:
-    """All attempts of a swarm that have ended."""
-    if isinstance(known, SwarmState):
-        return known.ended
-    handle, ended = handle_of(client, known.batch.id), EndedAttempts()
-    while more := await handle.query(Swarm.ended, len(ended), rpc_timeout=QUERY_TIMEOUT):
-        ended.extend(more)
-    return ended
 
 
 async def newest_run(client: Client, batch_id: str) -> tuple[str | None, WorkflowExecutionStatus | None] | None:

@@ -4,11 +4,11 @@ import asyncio
 import uuid
 from collections import Counter
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
 from countermand import SagaState
@@ -16,6 +16,7 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import MAX_LINES
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict, SwarmUnresponsive
 from countermand.agents.swarm.lines import BatchRef, Line, PageRef, saga_id, split_into_pages, store_pages
+from countermand.agents.swarm.report import read_failures
 from countermand.agents.swarm.state import MAX_ATTEMPTS, EndedAttempt, EndedAttempts, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
@@ -294,6 +295,40 @@ async def test_a_client_waits_while_the_worker_of_a_swarm_is_replaced(
             assert await going_on
             status, _ = await swarm.watch_to_end()
     assert status.states == {SagaState.COMMITTED: 2}
+
+
+class LostQueries(Interceptor):
+    """Every other query times out, as a query does whose worker was killed after it answered the one before."""
+
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        return _Losing(next)
+
+
+class _Losing(OutboundInterceptor):
+    _is_lost = False
+
+    @override
+    async def query_workflow(self, input: QueryWorkflowInput) -> object:
+        self._is_lost = not self._is_lost
+        if self._is_lost:
+            raise RPCError("Timeout expired", RPCStatusCode.CANCELLED, b"")
+        return await super().query_workflow(input)
+
+
+async def test_a_batch_is_run_again_and_retried_although_each_query_times_out_once(saga_env: DemoEnv) -> None:
+    await saga_env.world.fault("payments.capture", "decline", times=1)
+    swarm = batch(saga_env, orders(2), concurrency=1, stop_after=StopAfter(lines=1))
+    await swarm.start()
+    await swarm.watch_to_end()
+    config = saga_env.client.config()
+    config["interceptors"] = [*config["interceptors"], LostQueries()]
+    unlucky = replace(swarm, env=replace(saga_env, client=Client(**config)))
+    assert await unlucky.start()
+    assert [failure.lines for failure in await read_failures(unlucky.env.client, swarm.id)] == [1]
+    assert await unlucky.resume(retry=True)
+    await swarms.handle_of(saga_env.client, swarm.id).result()
+    assert list((await captured_by_saga(saga_env.world)).values()) == [6_700, 6_700]
 
 
 async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: DemoEnv) -> None:
