@@ -23,6 +23,7 @@ from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
 from countermand.agents.calls.engine import Engine, KeepEvidence, ToolActivities
+from countermand.agents.calls.transaction import logger
 from countermand.runtime.deployment import deployment_of
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.execution.evidence import read_environment
@@ -38,6 +39,8 @@ T = TypeVar("T")
 
 _EXIT_WITHIN = timedelta(seconds=20)
 """How long an exit waits for rollbacks. The next process of the application finishes the rest."""
+
+_RESTART_AFTER = timedelta(seconds=1)
 
 _CONCURRENT_CALLS = 10_000
 """No limit in practice: the activity of a call only waits for its caller."""
@@ -194,21 +197,31 @@ class ApplicationEngine(Engine):
                 await client.get_workflow_handle(saga.id).result()
 
     async def _serve(self) -> None:
-        try:
-            async with self._serve_tools() as client, self._serve_shared():
-                plugin: Any = client.config()["plugins"][0]
-                self.prices, self.model_rate, self.checkpoints = plugin.prices, plugin.model_rate, plugin.checkpointer
-                self.options = await asyncio.to_thread(self._read_options)
-                self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
-                if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
-                    await _check_namespace(client)
-                async with self._worker_for_calls(client):
-                    self._client.set_result(client)
-                    await asyncio.Event().wait()
-        except Exception as error:
-            if self._client.done():
-                raise
-            self._client.set_exception(error)
+        """Run the workers, and start them again after a fatal error: callers may be waiting for their sagas."""
+        while True:
+            try:
+                await self._run_workers()
+            except Exception as error:
+                if not self._client.done():
+                    self._client.set_exception(error)
+                    return
+                if self._role.is_worker or not self.running:  # A dedicated worker exits with the error.
+                    raise
+                logger.exception("the worker of %s has failed, and is started again", self.task_queue)
+            self._client = self._loop.create_future()
+            await asyncio.sleep(_RESTART_AFTER.total_seconds())
+
+    async def _run_workers(self) -> None:
+        async with self._serve_tools() as client, self._serve_shared():
+            plugin: Any = client.config()["plugins"][0]
+            self.prices, self.model_rate, self.checkpoints = plugin.prices, plugin.model_rate, plugin.checkpointer
+            self.options = await asyncio.to_thread(self._read_options)
+            self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
+            if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
+                await _check_namespace(client)
+            async with self._worker_for_calls(client):
+                self._client.set_result(client)
+                await asyncio.Event().wait()
 
     def _worker_for_calls(self, client: Client) -> Worker:
         # Without the plugin, whose activities would hide a tool of the same name.

@@ -1,0 +1,79 @@
+"""An application whose worker fails fatally starts it again, so that the calls that wait for it end."""
+
+import asyncio
+from concurrent.futures import BrokenExecutor
+from contextlib import suppress
+
+import pytest
+from temporalio import activity
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
+
+from countermand import Agent, Countermand, Plan, PlannedStep, SagaReport, SagaRolledBack, Team, compensable
+from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from countermand.testing.servers import DEADLINE
+
+
+class BreakOnce(Interceptor):
+    """Raises ``BrokenExecutor``, which Temporal's SDK treats as fatal for a worker, after the first ``rent``."""
+
+    has_broken = False
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _Breaking(next, self)
+
+
+class _Breaking(ActivityInboundInterceptor):
+    def __init__(self, after: ActivityInboundInterceptor, once: BreakOnce) -> None:
+        super().__init__(after)
+        self._once = once
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        result: object = await super().execute_activity(input)
+        if activity.info().activity_type == "rent" and not self._once.has_broken:
+            self._once.has_broken = True
+            raise BrokenExecutor
+        return result
+
+
+@pytest.mark.parametrize("way", ["chat", "plan", "block"])
+async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_commits(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture, way: str
+) -> None:
+    rented: list[str] = []
+
+    def give_back(car: str) -> None:
+        rented.remove(car)
+
+    @compensable(undo=give_back)
+    async def rent(car: str) -> str:
+        """Rent a car."""
+        rented.append(car)
+        return car
+
+    async def run(car: str) -> SagaReport:
+        if way == "plan":
+            return await rental.arun_plan(Plan(steps=(PlannedStep(tool="rent", args={"car": car}),)))
+        if way == "chat":
+            calls = (ScriptCall(tool="rent", args={"car": car}), ScriptCall(tool="commit"))
+            model = ScriptedModel(steps=(*(ScriptStep(calls=(call,)) for call in calls), ScriptStep(say="Done.")))
+            team = Team(agents=(Agent(name="clerk", instructions="Rent.", tools=("rent",), model=model),))
+            return (await rental.chat(team).asay(f"A {car}, please")).saga
+        block = rental.transaction()
+        with suppress(SagaRolledBack):
+            async with block:
+                await rent(car)
+        return await rental.alookup(block.id)
+
+    async def is_started_again() -> bool:
+        return "has failed, and is started again" in caplog.text
+
+    rental = Countermand(rent, name=f"rental-{way}", settings=sagas.settings)
+    rental.interceptors.append(BreakOnce())
+    async with rental:
+        # The answer was lost, and the tool has declared no guarantee: the call is neither repeated nor undone.
+        assert ((await asyncio.wait_for(run("van"), DEADLINE)).state, rented) == ("needs_attention", ["van"])
+        await until(is_started_again)
+        assert ((await run("cab")).state, rented) == ("committed", ["van", "cab"])
