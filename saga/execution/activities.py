@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -364,6 +365,9 @@ async def _tool_errors() -> AsyncGenerator[None]:
     except ValidationError as error:
         # A retry can't fix it, and the call may have had its effect.
         raise ApplicationError(as_one_line(error), type="ValidationError", non_retryable=True) from error
+    except BrokenExecutor as error:
+        # The SDK would take the tool's pool for its own, and stop the whole worker.
+        raise ApplicationError(as_one_line(error), type=type(error).__name__) from error
 
 
 def _log_if_shortened(error: ToolUnavailable) -> None:

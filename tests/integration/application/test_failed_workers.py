@@ -1,7 +1,8 @@
-"""An application whose worker fails fatally starts it again, so that the calls that wait for it end."""
+"""An application starts its worker again after a fatal error, and a tool's own error is never fatal."""
 
 import asyncio
 from concurrent.futures import BrokenExecutor
+from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 
 import pytest
@@ -77,3 +78,27 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
         assert ((await asyncio.wait_for(run("van"), DEADLINE)).state, rented) == ("needs_attention", ["van"])
         await until(is_started_again)
         assert ((await run("cab")).state, rented) == ("committed", ["van", "cab"])
+
+
+async def test_an_undo_whose_own_process_pool_is_broken_is_retried_and_stops_no_worker(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture
+) -> None:
+    films: list[str] = []
+    errors = [BrokenProcessPool("a child process was killed")]
+
+    def delete(film: str) -> None:
+        if errors:
+            raise errors.pop()
+        films.remove(film)
+
+    @compensable(undo=delete)
+    def render(film: str) -> str:
+        """Render a film."""
+        films.append(film)
+        return film
+
+    async with Countermand(render, name="studio", settings=sagas.settings) as studio:
+        report = await studio.arun_plan(Plan(steps=(PlannedStep(tool="render", args={"film": "Dune"}),)))
+        undone = await studio.arevoke(report.id, by="grace", reason="rendered twice")
+    assert (undone.state, films, errors) == ("compensated", [], [])
+    assert "Worker failed" not in caplog.text
