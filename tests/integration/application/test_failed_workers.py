@@ -1,4 +1,4 @@
-"""An application starts its worker again after a fatal error, and a tool's own error is never fatal."""
+"""An application starts its worker again after a fatal error, and an undo's broken process pool is not fatal."""
 
 import asyncio
 from concurrent.futures import BrokenExecutor
@@ -7,34 +7,25 @@ from contextlib import suppress
 
 import pytest
 from temporalio import activity
-from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaReport, SagaRolledBack, Team, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from countermand.testing.playing import ToolInterceptor
 from countermand.testing.servers import DEADLINE
 
 
-class BreakOnce(Interceptor):
+class BreakOnce(ToolInterceptor):
     """Raises ``BrokenExecutor``, which Temporal's SDK treats as fatal for a worker, after the first ``rent``."""
 
-    has_broken = False
+    _has_broken = False
 
     @override
-    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _Breaking(next, self)
-
-
-class _Breaking(ActivityInboundInterceptor):
-    def __init__(self, after: ActivityInboundInterceptor, once: BreakOnce) -> None:
-        super().__init__(after)
-        self._once = once
-
-    @override
-    async def execute_activity(self, input: ExecuteActivityInput) -> object:
-        result: object = await super().execute_activity(input)
-        if activity.info().activity_type == "rent" and not self._once.has_broken:
-            self._once.has_broken = True
+    async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        result: object = await inner.execute_activity(given)
+        if activity.info().activity_type == "rent" and not self._has_broken:
+            self._has_broken = True
             raise BrokenExecutor
         return result
 
