@@ -1,17 +1,27 @@
-"""Approvals as interrupts, in the format of LangChain's human-in-the-loop middleware."""
+"""Approvals as interrupts, in the format of LangChain's human-in-the-loop middleware.
 
-import threading
-from typing import Annotated, Literal
+LangGraph gives a task the answers to its ``interrupt()`` calls by their order. That is not safe for approvals: a node
+that is retried, or whose calls run in parallel, asks in another order, and the answer about paying Ada would be taken
+for the answer about paying Bob.
 
-from langchain.agents.middleware.human_in_the_loop import HITLRequest
-from langgraph.errors import GraphInterrupt
+So approvals don't use ``interrupt()``. Each is an interrupt whose id is derived from the approval's id and the digest
+of its call. The run that is resumed takes the answers out of its input, and gives each to the call that has asked.
+"""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Annotated, Any, Literal, Self, cast
+
+from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field
 
-from countermand.agents.calls.langgraph_internals import ask
-from countermand.agents.calls.memo import CallMemo, Entry
-from countermand.agents.calls.repeats import REPEAT
+from countermand.agents.calls.langgraph_internals import names_interrupts, new_interrupt
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import Frozen, JsonObject
+
+REPEAT = "repeat"
+"""The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
 
 
 class Action(BaseModel):
@@ -28,7 +38,7 @@ class Edit(BaseModel):
     edited_action: Action
 
 
-class Answer(BaseModel):
+class Verdict(BaseModel):
     """A person's approval or rejection of a call. The model reads the ``message`` of a rejection."""
 
     type: Literal["approve", "reject"]
@@ -38,69 +48,84 @@ class Answer(BaseModel):
 class Response(BaseModel):
     """The value with which an application resumes a run that has asked for an approval."""
 
-    decisions: Annotated[list[Answer | Edit], Field(min_length=1, max_length=1)]
+    decisions: Annotated[list[Verdict | Edit], Field(min_length=1, max_length=1)]
 
 
-class Questions:
-    """The approvals of one execution of a task.
+class Question(Frozen):
+    """Identifies a request for approval: by its ``id``, and the ``digest`` of the call that it shows."""
 
-    LangGraph gives out resume values in the order in which a task asks, and the calls of a ``ToolNode`` run in any
-    order. So the task asks one question at a time, and the memo remembers whose it is.
-    """
+    id: str
+    digest: str
 
-    def __init__(self, memo: CallMemo, task_id: str) -> None:
-        self._memo, self.task_id = memo, task_id
-        self._answers: list[Answer | Edit] = []
-        self._unanswered: Exception | None = None
-        self._lock = threading.Lock()
+    @classmethod
+    def about(cls, approval: ApprovalRequest) -> Self:
+        """The question that asks for an approval."""
+        return cls(id=approval.id, digest=approval.digest)
 
-    def answers(self, entry: Entry) -> list[Answer | Edit]:
-        """The answers to a call's questions so far. Raises ``GraphInterrupt`` if one is missing."""
-        with self._lock:
-            self._read(entry, max(entry.questions, default=-1) + 1)
-            entry.answered = True
-            return [self._answers[place] for place in sorted(entry.questions)]
+    @classmethod
+    def asked_by(cls, interrupt: Interrupt) -> Self | None:
+        """The question of an interrupt; None if the interrupt is the application's own."""
+        match interrupt.value:
+            case {"approval": {"id": str(id_), "digest": str(digest)}}:
+                question = cls(id=id_, digest=digest)
+                return question if question.interrupt_id == interrupt.id else None
+            case _:
+                return None
 
-    def ask(self, entry: Entry, approval: ApprovalRequest) -> None:
-        """Add a question, after the task's earlier ones are answered. Raises ``GraphInterrupt``."""
-        with self._lock:
-            place = len(self._asked(entry))
-            self._read(entry, place)
-            entry.questions, entry.answered = entry.questions | {place: approval}, False
-
-    def _asked(self, entry: Entry) -> dict[int, ApprovalRequest]:
-        siblings = (other for other in self._memo.entries if other.position == entry.position)
-        return {place: approval for other in siblings for place, approval in other.questions.items()}
-
-    def _read(self, entry: Entry, count: int) -> None:
-        while len(self._answers) < count:
-            if self._unanswered is not None:
-                raise self._unanswered
-            try:
-                request = _as_request(self._asked(entry)[len(self._answers)])
-                self._answers += ask(request, Response).decisions
-            except (GraphInterrupt, ValueError) as unanswered:
-                self._unanswered = unanswered
-                raise
+    @property
+    def interrupt_id(self) -> str:
+        """The id of its interrupt, with the 32 hexadecimal digits that LangGraph expects."""
+        return hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest()[:32]
 
 
-def drop_unanswered(memo: CallMemo) -> None:
-    """Forget the unanswered questions of a run that is resumed without an answer.
+class Answer(Frozen):
+    """A person's decision, with the question that it answers."""
 
-    Its calls then look for a decision from the inbox, or ask again.
-    """
-    for entry in memo.entries:
-        if not entry.answered:
-            entry.questions, entry.answered = dict(sorted(entry.questions.items())[:-1]), True
+    question: Question
+    decision: Verdict | Edit
 
 
-def _as_request(approval: ApprovalRequest) -> HITLRequest:
-    cost = f" It costs {approval.cost}." if approval.cost else ""
-    whose = f" Another person than {approval.requester} must approve it in the inbox." if approval.requester else ""
-    origins = "".join(f" {origin}." for origin in approval.origins)
-    again = f" An earlier call of {approval.tool} in this conversation remains in effect." * (approval.rule == REPEAT)
-    description = f"Approval {approval.id} ({approval.rule}).{again}{origins}{cost}{whose} Undo: {approval.undo}"
-    return {
-        "action_requests": [{"name": approval.tool, "args": approval.args, "description": description}],
+def interrupt_for(approval: ApprovalRequest) -> Interrupt:
+    """The interrupt that asks a person for an approval."""
+    question = Question.about(approval)
+    request = {
+        "action_requests": [{"name": approval.tool, "args": approval.args, "description": _describe(approval)}],
         "review_configs": [{"action_name": approval.tool, "allowed_decisions": ["approve", "edit", "reject"]}],
+        "approval": question.model_dump(),
     }
+    return new_interrupt(request, question.interrupt_id, Response)
+
+
+def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
+    """Name the interrupt that a command answers, if the command does not, and only one is ``pending``."""
+    if command.resume is None or names_interrupts(command) or len(pending) != 1:
+        return command
+    return replace(command, resume={pending[0].id: command.resume})
+
+
+def answers_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> list[Answer]:
+    """The answers that a command has to the approvals among the ``pending`` interrupts.
+
+    Raises:
+        ValidationError: One of them is not a ``Response``.
+    """
+    given = cast("dict[str, object]", command.resume) if names_interrupts(command) else {}
+    answers: list[Answer] = []
+    for interrupt in pending:
+        question = Question.asked_by(interrupt)
+        if question is not None and interrupt.id in given:
+            (decision,) = Response.model_validate(given[interrupt.id]).decisions
+            answers.append(Answer(question=question, decision=decision))
+    return answers
+
+
+def _describe(approval: ApprovalRequest) -> str:
+    sentences = [f"Approval {approval.id} ({approval.rule})."]
+    if approval.rule == REPEAT:
+        sentences.append(f"An earlier call of {approval.tool} in this conversation remains in effect.")
+    sentences += [f"{origin}." for origin in approval.origins]
+    if approval.cost:
+        sentences.append(f"It costs {approval.cost}.")
+    if approval.requester:
+        sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")
+    return " ".join([*sentences, f"Undo: {approval.undo}"])

@@ -198,6 +198,13 @@ class AsyncCaller(Caller, Generic[T]):
             doing.cancel()
 
 
+def is_on_loop() -> bool:
+    """Whether the calling code runs on an event loop."""
+    with suppress(RuntimeError):
+        return asyncio.get_running_loop().is_running()
+    return False
+
+
 def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
     """Make a sync function of an async one. It runs on a loop of its own, so it also works in a notebook."""
 

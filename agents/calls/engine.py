@@ -21,11 +21,10 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.calls.caller import Caller, Job
-from countermand.saga.driven.messages import CALLER_LEFT
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.activity_calls import LateAttempts, LateResult
-from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, UNAVAILABLE, StepInput
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, STEP_ID, UNAVAILABLE, StepInput
+from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -41,6 +40,8 @@ if TYPE_CHECKING:
     from countermand.cache.connection import SharedRate
 
 T = TypeVar("T")
+
+_CALLER_LEFT = "not run, because its caller stopped waiting"
 
 
 class Handoff:
@@ -78,7 +79,7 @@ class Handoff:
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         if self._closed:
-            raise ToolRefused(CALLER_LEFT)
+            raise NotCalled(_CALLER_LEFT)
         attempt = self._attempt(step)
         self._attempts.append(attempt)
         self._caller.offer(attempt)
@@ -89,7 +90,7 @@ class Handoff:
                 await asyncio.wait([outcome])
             attempt.outcome.cancel()
         if outcome.cancelled():
-            raise ToolRefused(CALLER_LEFT)
+            raise NotCalled(_CALLER_LEFT)
         return outcome.result()
 
 
@@ -140,7 +141,7 @@ class ToolActivities:
         handoff = self.handoffs.get(step.call.request or "")
         if handoff is None:
             first = activity.info().attempt == 1 and not step.repeated
-            raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+            raise ApplicationError(_CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
         self.enter_application()
         return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
 

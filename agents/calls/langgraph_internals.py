@@ -3,7 +3,7 @@
 """Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
 import re
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
@@ -16,46 +16,87 @@ from langchain_core.runnables.config import RunnableConfig, var_child_runnable_c
 from langgraph import errors
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.runtime import Runtime
-from langgraph.types import CachePolicy, Command, Interrupt, interrupt
+from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
 from langsmith import tracing_context
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import bound
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 T = TypeVar("T")
-AnswerT = TypeVar("AnswerT", bound=BaseModel)
 
 CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 
 _SCRATCHPAD, _RUNTIME = "__pregel_scratchpad", "__pregel_runtime"
+_READ = "__pregel_read"
+_INTERRUPT, _SENDS = "__interrupt__", "__pregel_tasks"
+_NO_OUTPUT = {_INTERRUPT, "__error__", "__error_source_node__", "__resume__"}
+"""The channels of the writes that a task leaves although it has not finished."""
+
+_TRIGGERS = ("branch:to:", "join:")
+"""How the names of the channels begin that start a node. They end with the node's name."""
+
 _INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 _OF_THE_RUN = ("__pregel", "checkpoint_")
 _MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
 
-VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
-"""Whether ``interrupt()`` can reject a resume value and keep its question open, as from LangGraph 1.2.15."""
+_VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
+"""Whether an interrupt has a schema, and an invalid answer keeps its question open, as from LangGraph 1.2.15."""
 
 
-def ask(question: object, schema: type[AnswerT]) -> AnswerT:
-    """Interrupt the run until it is resumed with a valid answer. An earlier LangGraph can only ask again."""
-    if VALIDATES_ANSWERS:
-        return interrupt(question, response_schema=schema)
-    while True:
-        with suppress(ValidationError):
-            return schema.model_validate(interrupt(question))
+def new_interrupt(value: object, interrupt_id: str, schema: type[BaseModel]) -> Interrupt:
+    """An interrupt that tells a client the schema of its answer, where LangGraph supports that."""
+    if _VALIDATES_ANSWERS:
+        return Interrupt(value, interrupt_id, response_schema=schema.model_json_schema())
+    return Interrupt(value, interrupt_id)
+
+
+def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
+    """The interrupts of a checkpoint's tasks, except those of the tasks that have finished since."""
+    writes = saved.pending_writes or []
+    finished = {task for task, channel, _ in writes if channel not in _NO_OUTPUT}
+    pending: list[Interrupt] = []
+    for task, channel, value in writes:
+        if channel == _INTERRUPT and task not in finished:
+            pending += value if isinstance(value, Sequence) else [value]
+    return tuple(pending)
+
+
+def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:
+    """The nodes that a checkpoint has yet to run, and that the graph lacks. LangGraph would skip them silently."""
+    written = [(channel, value) for _, channel, value in saved.pending_writes or []]
+    awaited: set[str] = set()
+    for channel, value in (*saved.checkpoint["channel_values"].items(), *written):
+        if channel == _SENDS:
+            sends = value if isinstance(value, list) else [value]
+            awaited.update(send.node for send in sends if isinstance(send, Send))
+        # A join that no branch has reached is an empty set.
+        elif channel.startswith(_TRIGGERS) and value not in (set(), (set(), False), [set(), False]):
+            awaited.add(channel.rpartition(":")[2])
+    return sorted(awaited - graph.nodes.keys() - {END})
+
+
+def current_messages() -> Sequence[object]:
+    """The ``messages`` of the graph whose task is running. A task that a ``Send`` has started does not get them."""
+    read = ensure_config().get("configurable", {}).get(_READ)
+    with suppress(KeyError):
+        messages = read("messages") if read else None
+        if isinstance(messages, list):
+            return messages
+    return ()
 
 
 def interrupts(error: BaseException | None) -> bool:
     """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
     return isinstance(error, errors.GraphInterrupt) or bool(
-        error and VALIDATES_ANSWERS and errors.is_invalid_resume(error)
+        error and _VALIDATES_ANSWERS and errors.is_invalid_resume(error)
     )
 
 
@@ -206,6 +247,7 @@ def _trial_run() -> bool:
         with (answers := Answers()).for_attempt():
             interrupt(None)
         seen.append((answers.places, CHECKPOINTER in config.get("configurable", {})))
+        seen.append(len(current_messages()))
         for given in (state, {"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)
 
@@ -213,8 +255,10 @@ def _trial_run() -> bool:
         StateGraph(MessagesState).add_node(inner, cache_policy=CachePolicy()).add_edge(START, "inner").compile()
     )
     graph: Any = StateGraph(MessagesState).add_node(outer).add_edge(START, "outer").compile(InMemorySaver())
-    settings = {"thread_id": "trial", CACHE: InMemoryCache()}
+    config: RunnableConfig = {"configurable": {"thread_id": "trial", CACHE: InMemoryCache()}}
     with tracing_context(enabled=False):
-        for given in ({"messages": []}, Command(resume=True)):
-            graph.invoke(given, {"configurable": settings})
-    return seen == [([0], True), (0, False), (1, False)]
+        graph.invoke({"messages": ["first"]}, config)
+        paused = graph.checkpointer.get_tuple(config)
+        graph.invoke(Command(resume=True), config)
+    shows_pause = len(pending_interrupts(paused)) == 1 and missing_nodes(subgraph, paused) == ["outer"]
+    return shows_pause and seen == [([0], True), 1, (0, False), (1, False)]

@@ -1,8 +1,5 @@
 """Which call is a repeat of which, and whether a run has accounted for all its calls.
 
-A call's position is its task's place in the run: graph, superstep and path, for each level of subgraphs. It does not
-depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
-
 When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
 them. So are those of code that has failed. A call with the same tool and arguments claims a released one, and gets its
 result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
@@ -15,35 +12,20 @@ from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from math import inf
-from typing import NamedTuple, Self, cast
+from typing import Self, cast
 
 from pydantic import BaseModel, Field, JsonValue
 
+from countermand.agents.calls.approvals import Answer, Question
+from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Position, are_parallel, is_within
+from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject, Text
 
-DETACHED = "~"
-"""Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
-
-CALLED = "task"
-"""The name of the level of a ``@task``, which has no graph of its own."""
-
-HANDLER = "!"
-"""Begins the path of a node's error handler, which runs after that node within the same superstep."""
-
-
-class Level(NamedTuple):
-    """A task within one graph."""
-
-    graph: str
-    step: int
-    path: str
-
-
-Position = tuple[Level, ...]
+_UNFINISHED = "unfinished"
+"""The key of the note with the stopped agents and the waiting tasks."""
 
 
 class Entry(BaseModel):
@@ -56,7 +38,7 @@ class Entry(BaseModel):
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
         state: A digest of each field of the graph's state that its tool has got.
-        may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
+        may_differ: The arguments in which it may differ from a refused call that it replaces.
         after: The refused calls of its tool to which it can be a reaction.
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
         interrupts: How many answers the tool's own code has used.
@@ -65,8 +47,8 @@ class Entry(BaseModel):
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
         undone_by: The identity of the ``undo_to`` that has undone it.
-        questions: Its requests for approval, by their place among those of its task.
-        answered: Whether the last of these has an answer.
+        question: Its last request for approval.
+        answers: The answers to its requests. An edit may be followed by another request.
     """
 
     identity: str
@@ -78,7 +60,7 @@ class Entry(BaseModel):
     shown: str = ""
     values: dict[str, str] = {}
     state: dict[str, str] = {}
-    may_differ: frozenset[str] | None = None
+    may_differ: frozenset[str] = frozenset()
     after: tuple[str, ...] = ()
     skips: tuple[str, ...] = ()
     interrupts: int = 0
@@ -89,8 +71,8 @@ class Entry(BaseModel):
     excused: bool = False
     committed_in: str = ""
     undone_by: str = ""
-    questions: dict[int, ApprovalRequest] = {}
-    answered: bool = True
+    question: Question | None = None
+    answers: tuple[Answer, ...] = ()
     running: bool = Field(default=False, exclude=True)
     refusal: Text = ""
 
@@ -110,12 +92,18 @@ class Entry(BaseModel):
             CountermandError: The call has a result or a request for approval, and that was for another state.
         """
         changed = sorted(name for name, value in state.items() if self.state.get(name) != value)
-        if changed and (self.done or self.questions):
+        if changed and (self.done or self.question):
             raise CountermandError(
                 f"{self.tool} was called before with the same arguments, but {changed[0]!r} in the graph's state has "
                 "changed since: pass that value as an argument, or send new input"
             )
         self.state = self.state | state
+
+    def take(self, answer: Answer) -> None:
+        """Keep an answer, if it is the first to the question that this call has asked last."""
+        is_repeated = any(earlier.question == answer.question for earlier in self.answers)
+        if answer.question == self.question and not is_repeated:
+            self.answers = (*self.answers, answer)
 
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""
@@ -148,6 +136,7 @@ class CallMemo:
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.decision = Decision()
+        self.unfinished = Unfinished()
         self.undeclared: set[str] = set()
         self.risk = ""
         self.running_graphs: set[tuple[Position, str]] = set()
@@ -187,6 +176,8 @@ class CallMemo:
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
         self.decision = Decision.model_validate(notes.pop("decision", {}))
+        unfinished = notes.pop(_UNFINISHED, {})
+        self.unfinished.load({} if committed_in else unfinished)
         notes.pop(RISK, None)
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
         self.undeclared.update(() if committed_in else undeclared)
@@ -234,6 +225,8 @@ class CallMemo:
         notes: JsonObject = {"runs": self._runs.model_dump()}
         if decision := self.decision.model_dump(exclude_defaults=True):
             notes["decision"] = decision
+        if (unfinished := self.unfinished.dump()) or _UNFINISHED in self._sent:
+            notes[_UNFINISHED] = unfinished
         if self.undeclared:
             notes[UNDECLARED] = [*sorted(self.undeclared)]
         if self.risk or RISK in self._sent:
@@ -352,7 +345,7 @@ class CallMemo:
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
                 if entry.position != position:
-                    entry.questions, entry.answered, entry.interrupts = {}, True, 0
+                    entry.interrupts = 0
                 entry.position, entry.released, entry.running = position, False, True
                 entry.superseded, entry.made = False, datetime.now(UTC)
                 return entry
@@ -360,6 +353,7 @@ class CallMemo:
 
     def abandon_after(self, graph: str, step: int) -> None:
         """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""
+        self.unfinished.dismiss_waiting(graph)
         with self._lock:
             for entry in self._within((), graph):
                 entry.released |= entry.position[0].step > step
@@ -379,6 +373,14 @@ class CallMemo:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
 
+    def has_succeeded(self, tool: str, args: JsonObject) -> bool:
+        """Whether a call of a tool with these arguments has a result."""
+        return any(entry.done and (entry.tool, entry.args) == (tool, _fingerprint(args)) for entry in self.entries)
+
+    def has_effects_within(self, parent: Position, graph: str) -> bool:
+        """Whether the graph with this name that the task at ``parent`` runs has had an effect."""
+        return any(is_within(entry.position, parent, graph) for entry in self.effects())
+
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
         done = (entry for entry in self.entries if entry.done and not (entry.superseded or entry.undone_by))
@@ -389,17 +391,14 @@ class CallMemo:
         with self._lock:
             return [entry for entry in _without_alternative(self.entries) if not entry.excused]
 
-    def why_unsettled(self, refused: Entry) -> str:
-        """Return the error message for a call that is still refused.
-
-        If a later call could have replaced the refused one, the message suggests the ``alternatives`` to declare.
-        """
-        text = refused.refusal or f"{refused.tool} was interrupted, and the run has ended without it"
+    def advice_on(self, refused: Entry) -> str:
+        """Name the declaration with which a run could commit although this call is still refused."""
+        independent = 'if the calls of a run are independent, pass on_refusal="continue"'
         later = [entry for entry in self.effects() if refused.identity in entry.after]
-        if not later:
-            return text
+        if not (later and refused.args):
+            return independent
         differing = sorted(min(map(refused.differences, later), key=len))
-        return f"{text} (if a later call of {refused.tool} may replace it, declare alternatives={differing})"
+        return f"if a later call of {refused.tool} may replace it, declare alternatives={differing}; {independent}"
 
     def refusals(self) -> list[str]:
         """Return the refusal messages of the calls that were refused and not tried again."""
@@ -424,6 +423,7 @@ class CallMemo:
                 refused,
                 [each.identity for each in self.forgotten()],
                 self.why_misjudged(),
+                self.unfinished.stops,
             )
 
     def forgotten(self) -> list[Entry]:
@@ -450,7 +450,7 @@ class CallMemo:
         """Return two sets of call identities: the effects before an ``undo_to`` call, and the calls parallel to it."""
         with self._lock:
             known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
-            beside = {each.identity for each in known if each.running or _are_parallel(each.position, undo.position)}
+            beside = {each.identity for each in known if each.running or are_parallel(each.position, undo.position)}
             return {each.identity for each in self.effects() if not self._is_loose(each)} - beside, beside
 
     def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
@@ -463,7 +463,7 @@ class CallMemo:
                 entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
             if identities and all(map(self._is_loose, self.effects())):
                 for entry in self.entries:
-                    entry.superseded |= entry.is_refused and not _are_parallel(entry.position, undo.position)
+                    entry.superseded |= entry.is_refused and not are_parallel(entry.position, undo.position)
 
     def _has_forgotten_undo(self, undone: Entry) -> bool:
         return any(entry.identity == undone.undone_by and self._is_loose(entry) for entry in self.entries)
@@ -483,19 +483,19 @@ class CallMemo:
         if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
             max(first_tries, key=lambda other: other.args).superseded = True
         entry.after = tuple(other.identity for other in tries if other.is_refused)
-        entry.skips = tuple(other.identity for other in self.forgotten() if not _are_parallel(position, other.position))
+        entry.skips = tuple(other.identity for other in self.forgotten() if not are_parallel(position, other.position))
         self.entries.append(entry)
         return entry
 
     def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
         depth = len(parent)
         late = (each for each in self.entries if len(each.position) > depth and each.position[depth].step >= from_step)
-        return [entry for entry in late if _is_within(entry.position, parent, graph)]
+        return [entry for entry in late if is_within(entry.position, parent, graph)]
 
     def _is_loose(self, entry: Entry) -> bool:
         if entry.released or not (self._failed or self._failed_tasks):
             return entry.released
-        in_graph = any(_is_within(entry.position, *graph) for graph in self._failed)
+        in_graph = any(is_within(entry.position, *graph) for graph in self._failed)
         return in_graph or any(entry.position[: len(task)] == task for task in self._failed_tasks)
 
 
@@ -510,41 +510,23 @@ def _without_alternative(entries: list[Entry]) -> list[Entry]:
     replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
 
-    def may_replace(success: Entry, refusal: Entry) -> bool:
-        if success.may_differ is not None:
-            return not refusal.args or refusal.differences(success) <= success.may_differ
-        # After "flight, car (refused)", "hotel" may as well be the next item as the car's replacement.
-        return not refusal.args or all(other is success or _run_of(other) != _run_of(success) for other in successes)
-
     for refusal in (entry for entry in entries if entry.is_refused):
         candidates = [
             success
             for success in successes
             if refusal.identity in success.after
             and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
-            and may_replace(success, refusal)
+            # A call with invalid arguments is superseded by the next try. No call is an alternative to it.
+            and refusal.args
+            and refusal.differences(success) <= success.may_differ
         ]
         closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
         (replaced[closest.identity] if closest else unmatched).append(refusal)
     return unmatched
 
 
-def _run_of(entry: Entry) -> str:
-    return entry.position[0].graph if entry.position else ""
-
-
 def _fingerprint(args: JsonObject | None) -> str:
     return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
-
-
-def _is_within(position: Position, parent: Position, graph: str) -> bool:
-    return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
-
-
-def _are_parallel(one: Position, other: Position) -> bool:
-    """Return True if two tasks, or their enclosing tasks, are different tasks of the same superstep."""
-    apart = next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
-    return apart is not None and apart[0][:2] == apart[1][:2] and not apart[1].path.startswith(HANDLER)
 
 
 def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:

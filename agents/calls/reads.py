@@ -4,13 +4,14 @@ import json
 import re
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
 
+from countermand.agents.calls.graph_tools import GraphTools
 from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.locks import ALREADY_DONE
@@ -27,7 +28,6 @@ from countermand.saga.policy.ownership import (
     sources_of,
     used_ids,
 )
-from countermand.tools.langchain import catalog
 
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
@@ -41,10 +41,16 @@ class Reads:
     """What the policy has to know of a run's reads: the ids that they returned, and their trusted and untrusted text.
 
     The sources are the results of declared tools, and the thread's messages, which include those of earlier runs.
+
+    Attributes:
+        read_untrusted: Whether this process has made a read with ``untrusted_output``.
+        has_new_ids: Whether tools have returned ids since the last ``dump_ids``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tools: GraphTools) -> None:
         self.read_untrusted = False
+        self.has_new_ids = False
+        self._tools = tools
         self._tainted = False
         self._owned: dict[str, None] = {}
         self._kinds: set[str] = set()
@@ -72,16 +78,31 @@ class Reads:
                 return
             has_fields = isinstance(result, str) and not tool.trust.untrusted_output
             returned = owned_ids(tool, _fields_in(str(result)) if has_fields else result)
+            if any(id_ not in self._owned for id_ in returned):
+                self.has_new_ids = True
             self._owned |= dict.fromkeys(returned)
             # An id that a call only repeats does not show that ids of its kind come from tools.
             self._kinds |= {id_.partition("/")[0] for id_ in {*returned} - {*used_ids(tool, args)}}
             if not tool.trust.untrusted_output:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
 
+    def dump_ids(self) -> dict[str, list[str]]:
+        """The ids that tools have returned and their kinds, for the process that continues the run."""
+        with self._lock:
+            self.has_new_ids = False
+            return {"owned": [*self.state().owned], "kinds": sorted(self._kinds)}
+
+    def load_ids(self, dumped: Mapping[str, Sequence[str]]) -> None:
+        """Add what ``dump_ids`` has returned."""
+        with self._lock:
+            self._owned |= dict.fromkeys(dumped["owned"])
+            self._kinds.update(dumped["kinds"])
+
     def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
         """Return a copy of the tool that makes the policy refuse the ids which a model has guessed in this call.
 
-        An id is guessed if tools have returned ids of its kind, but no result contains this one.
+        An id is guessed if tools have returned ids of its kind, but neither a result nor a message of the user's
+        contains this one.
         """
         with self._lock:
             guessed = {
@@ -105,9 +126,10 @@ class Reads:
                 if getattr(message, "id", None) in self._scanned:
                     continue
                 if isinstance(message, ToolMessage):
-                    self._add_message(message, messages[:place])
+                    self._add_message(message, messages[:place], in_subgraph=not of_user)
                 elif isinstance(message, HumanMessage) and of_user and not _is_generated(message):
                     self._passages.append(said_by_user(message.text))
+                    self._texts.append(message.text)
                 else:
                     continue
                 self._scanned |= {message.id} - {None}
@@ -138,13 +160,14 @@ class Reads:
             self._passages += passages_of(source, given, result, self._passages, tainted=tainted)
         return needed
 
-    def _add_message(self, message: ToolMessage, earlier: Sequence[object]) -> None:
+    def _add_message(self, message: ToolMessage, earlier: Sequence[object], *, in_subgraph: bool) -> None:
         result: JsonValue = message.text
         with suppress(ValueError):
             result = json.loads(message.text.removesuffix(ALREADY_DONE)) if message.status == "success" else result
         calls = (call for answer in reversed(earlier) if isinstance(answer, AIMessage) for call in answer.tool_calls)
         args = next((call["args"] for call in calls if call["id"] == message.tool_call_id), None)
-        tools = catalog.namesakes(message.name or "") or [replace(_UNDECLARED, name=message.name or "a tool")]
+        declared = self._tools.declarations(message.name or "", in_subgraph=in_subgraph)
+        tools = declared or [replace(_UNDECLARED, name=message.name or "a tool")]
         reliable = message.status == "success" and args is not None and len(tools) == 1
         for tool in tools:
             self.add(

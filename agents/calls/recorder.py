@@ -24,7 +24,7 @@ from pydantic import BaseModel, Field, JsonValue
 from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
-from countermand.agents.calls.memo import Position
+from countermand.agents.calls.positions import Position
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending

@@ -266,8 +266,10 @@ class RemoteSaga:
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
             for answered in calls.values():
                 await answered.wait()
-            request = EndRequest(commit=True, answer=answer or {})
-            request = EndRequest(commit=False, reason=cause.message, kind=cause.kind) if cause else request
+            if cause is None:
+                request = EndRequest(commit=True, answer=answer or {})
+            else:
+                request = EndRequest(commit=False, reason=cause.message, kind=cause.kind, advice=cause.advice)
             request = request.model_copy(update={"decisions": decisions})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:

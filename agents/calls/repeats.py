@@ -29,9 +29,6 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.requests import Request, start_once
 
-REPEAT = "repeat"
-"""The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
-
 
 @dataclass
 class FirstOutcome:

@@ -10,7 +10,7 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.calls.caller import AsyncCaller, SyncCaller
+from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
 from countermand.agents.calls.step import StepCall, Task, running_tool, show_in_stream
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
@@ -66,7 +66,22 @@ class CallScope:
 
     def call(self, invocation: Invocation) -> object:
         """Run a tool call as a step of the saga, or directly if it is a plain read."""
-        invocation = self._watched(invocation)
+        try:
+            return self._call(self._watched(invocation))
+        finally:
+            # On an event loop, an async checkpointer's blocking methods would wait for that very loop.
+            if (save := self._save_after(invocation)) and not is_on_loop():
+                SyncCaller(self.transaction.engine.submit, save).wait()
+
+    async def acall(self, invocation: Invocation) -> object:
+        """The async form of ``call``."""
+        try:
+            return await self._acall(self._watched(invocation))
+        finally:
+            if save := self._save_after(invocation):
+                await AsyncCaller(self.transaction.engine.submit, save).wait()
+
+    def _call(self, invocation: Invocation) -> object:
         with self._calling(invocation) as (step, returned):
             if step is None:
                 return returned(invocation.run(None))
@@ -74,15 +89,26 @@ class CallScope:
                 SyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
             return step.for_caller(returned(step.result()))
 
-    async def acall(self, invocation: Invocation) -> object:
-        """The async form of ``call``."""
-        invocation = self._watched(invocation)
+    async def _acall(self, invocation: Invocation) -> object:
         with self._calling(invocation) as (step, returned):
             if step is None:
                 return returned(await invocation.arun(None))
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
             return step.for_caller(returned(step.result()))
+
+    def _save_after(self, invocation: Invocation) -> Work[None] | None:
+        """Return how to store what the policy has learned from a call, if that must precede the next checkpoint.
+
+        After a crash, the graph would otherwise go on with a result that the policy knows nothing of. A model's call
+        in the outermost graph needs no record of its ids, since they are read again from its message.
+        """
+        task = self.task(invocation.config)
+        is_in_messages = invocation.call_id is not None and task is not None and len(task.position) == 1
+        has_unrecorded_ids = self.transaction.reads.has_new_ids and not is_in_messages
+        if has_unrecorded_ids or invocation.tool.declaration.trust.untrusted_output:
+            return self.transaction.save_reads
+        return None
 
     def note_invalid(self, name: str, call_id: str | None) -> None:
         """Record a call with invalid arguments, which counts as refused."""

@@ -23,18 +23,18 @@ from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.calls.approvals import Answer, Edit, Questions
+from countermand.agents.calls.approvals import REPEAT, Edit, Question, Verdict, interrupt_for
 from countermand.agents.calls.caller import Caller, CallerLeft, Job
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
-from countermand.agents.calls.memo import Position
 from countermand.agents.calls.notices import describe_call
-from countermand.agents.calls.repeats import REPEAT
+from countermand.agents.calls.positions import Position
 from countermand.agents.calls.transaction import Transaction, logger
 from countermand.saga.audit.entries import digest
-from countermand.saga.driven.messages import INTERRUPTED, CallDetails, CallRequest, DescribedTool, Reply, describe
+from countermand.saga.driven.messages import CallDetails, CallRequest, DescribedTool, Reply, describe
 from countermand.saga.model.errors import (
     CountermandError,
+    NotCalled,
     NoTransaction,
     PolicyRefused,
     ToolDeclarationError,
@@ -77,7 +77,7 @@ class Task:
     """One execution of a graph's task, or the code of a block.
 
     Attributes:
-        questions: None if it can't be interrupted.
+        resumable_id: LangGraph's id of the task; None if it can't be interrupted.
         only_call: The tool for whose single call the task exists.
         outer: The execution within which it runs, if any.
         is_retried: Whether another attempt has taken its place.
@@ -86,7 +86,7 @@ class Task:
     """
 
     position: Position = ()
-    questions: Questions | None = None
+    resumable_id: str | None = None
     only_call: str | None = None
     messages: Sequence[object] = ()
     outer: "Task | None" = None
@@ -136,9 +136,7 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
         )
         entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
-        alternatives = invocation.tool.definition.declared.alternatives
-        # With a cost, a payment to Bob must not replace one to Alice.
-        entry.may_differ = None if alternatives is None and not self._tool.price else frozenset(alternatives or ())
+        entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives or ())
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
         self._context = CallContext.capture(invocation.config)
         self._reply, self._answers = Reply(), Answers()
@@ -177,7 +175,7 @@ class StepCall:
 
     async def run(self, caller: Caller) -> None:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
-        transaction, questions, entry = self._transaction, self._task.questions, self._entry
+        transaction, entry = self._transaction, self._entry
         if entry.committed_in:
             self._reply = await transaction.saga(entry.committed_in).result(entry.identity)
             return
@@ -186,9 +184,8 @@ class StepCall:
             return
         await transaction.engine.client()
         while not caller.left:
-            answers = await caller.call(questions.answers, None, entry) if questions and entry.questions else []
             try:
-                self._reply = reply = await self._send(answers, caller)
+                self._reply = reply = await self._send(caller)
             except PolicyRefused as refusal:
                 self._reply = reply = Reply(error=f"{self._tool.name}: {refusal}")
                 entry.args = "" if refusal.rule == "schema" else entry.args
@@ -198,15 +195,8 @@ class StepCall:
                 await self._await_pending(reply.pending, caller)
             elif reply.approval is None:
                 return
-            elif questions is None or (transaction.served and transaction.served.undeclared):
-                # A served run that stopped here would run those tools again.
-                await self._await_approval(reply.approval, caller)
-            elif transaction.served:
-                # The decision comes from the inbox, and the turn then starts another run.
-                raise await self._suspension({"countermand_approval": reply.approval.id}, questions)
             else:
-                await caller.call(questions.ask, None, entry, reply.approval)
-                await transaction.save()
+                await self._ask_person(reply.approval, caller)
 
     def result(self) -> object:
         """The tool's result, or its refusal as the caller expects it."""
@@ -244,14 +234,16 @@ class StepCall:
             return result
         return (text, cast("Sequence[object]", result)[1]) if tool.response_format == "content_and_artifact" else text
 
-    async def _send(self, answers: list[Answer | Edit], caller: Caller) -> Reply:
+    async def _send(self, caller: Caller) -> Reply:
         transaction, entry, invocation = self._transaction, self._entry, self._invocation
         if transaction.is_finished:
             raise NoTransaction(self._tool.name)
-        for answer in answers:
-            invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
+        for answer in entry.answers:
+            if isinstance(answer.decision, Edit):
+                invocation = _edited(invocation, answer.decision)
         dry_run, definition, reads = transaction.options.dry_run, invocation.tool.definition, transaction.reads
-        args, last = _recorded_arguments(invocation, dry_run=dry_run), answers[-1] if answers else None
+        args = _recorded_arguments(invocation, dry_run=dry_run)
+        last = entry.answers[-1] if entry.answers else None
         if refusal := transaction.remains.why_not(self._tool.name, args):
             transaction.memo.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
@@ -272,7 +264,7 @@ class StepCall:
             queue=transaction.engine.own_queue,
             environment=(*transaction.engine.environment.items(),),
             seen=reads.state_for_script(tools) if self._script_tools else reads.state_for(self._tool, args),
-            reason=last.message if isinstance(last, Answer) else "",
+            reason=last.decision.message if last and isinstance(last.decision, Verdict) else "",
             context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),
             ask=REPEAT if any(tool.name in transaction.remains.tools for tool in tools) else None,
             agent=self._agent,
@@ -283,7 +275,8 @@ class StepCall:
             id=uuid.uuid4().hex,
             tool=self._tool.name,
             args=args,
-            approved=last.type != "reject" if last else None,
+            approved=last.decision.type != "reject" if last else None,
+            question=last.question.id if last else "",
             details=details.model_dump(mode="json", exclude_defaults=True),
         )
         self._returned, self._refused, self._raised = [], [], None
@@ -302,6 +295,9 @@ class StepCall:
         memo = self._transaction.memo
         if memo.decision.abort_reason:
             raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
+        for stop in memo.unfinished.stops:
+            if not stop.may_be_retried:
+                raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
         for other in () if self._transaction.options.on_refusal == "continue" else memo.refused():
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
@@ -332,7 +328,7 @@ class StepCall:
                 raise error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error)) from None
             self._raised = error
             if interrupts(error) and (declared.interrupts_first or self._tool.effect is Effect.READ):
-                raise ToolRefused(INTERRUPTED) from None
+                raise NotCalled("it interrupted the run before its effect") from None
             if interrupts(error):
                 self._raised = ToolDeclarationError(
                     "it called interrupt(), and would run again from its start: if it has no effect before that, "
@@ -358,6 +354,19 @@ class StepCall:
             self._context.hold(result if isinstance(recorded, ExternalResult) else recorded)
         return recorded
 
+    async def _ask_person(self, approval: ApprovalRequest, caller: Caller) -> None:
+        """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
+        served, task_id = self._transaction.served, self._task.resumable_id
+        # A served run that stopped here would run its undeclared tools again.
+        if task_id is None or (served and served.undeclared):
+            await self._await_approval(approval, caller)
+        elif served:
+            # The decision comes from the inbox, and the turn then starts another run.
+            raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
+        else:
+            self._entry.question = Question.about(approval)
+            raise await self._suspension(interrupt_for(approval))
+
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
         logger.warning(
             "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
@@ -371,8 +380,9 @@ class StepCall:
         """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
         transaction, shown = self._transaction, {"pending": pending.model_dump(mode="json")}
         is_long = transaction.served or pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
-        if self._task.questions is not None and is_long and not (transaction.served and transaction.served.undeclared):
-            raise await self._suspension(shown, self._task.questions)
+        task_id = self._task.resumable_id
+        if task_id is not None and is_long and not (transaction.served and transaction.served.undeclared):
+            raise await self._suspension(Interrupt.from_ns(shown, task_id))
         caller.send({"countermand": "pending", "saga": transaction.remote.id, **shown})
         if not transaction.served:  # The chat or batch of a served graph shows it itself.
             log_pending(pending, transaction.remote.id)
@@ -383,13 +393,13 @@ class StepCall:
             transaction.check_open()
             pause = min(1.5 * pause, _LONGEST_PAUSE)
 
-    async def _suspension(self, shown: Mapping[str, object], questions: Questions) -> GraphInterrupt:
-        """Save the memo, and return an interrupt that takes no resume value.
+    async def _suspension(self, interrupt: Interrupt) -> GraphInterrupt:
+        """Save the memo, and return the error that pauses the run.
 
-        ``interrupt()`` would count it among the task's questions.
+        Unlike ``interrupt()``, it does not count among the task's questions, and takes none of their answers.
         """
         await self._transaction.save()
-        return GraphInterrupt((Interrupt.from_ns(shown, questions.task_id),))
+        return GraphInterrupt((interrupt,))
 
     def _restored(self, recorded: JsonObject) -> object:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned

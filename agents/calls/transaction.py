@@ -13,8 +13,9 @@ from langgraph.runtime import Runtime, get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.caller import Caller, Work
 from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo, Decision
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
@@ -55,6 +56,8 @@ PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
 
+KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
+
 _LOOK_FOR_UNDOS = 0.2
 """Seconds between looks at a rollback whose undos a stream shows."""
 
@@ -72,6 +75,7 @@ class TransactionOptions:
     on_fork: OnFork = "tell"
     check: Check | None = None
     budgets: ModelBudgets | None = None
+    may_end_early: Collection[str] = ()
     dry_run: bool = False
 
     def __post_init__(self) -> None:
@@ -88,8 +92,9 @@ class TransactionOptions:
             raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
         if not isinstance(cast("object", self.budgets), ModelBudgets | None):
             raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
-        if isinstance(self.reads, str) or not all(type(name) is str for name in self.reads):
-            raise TypeError(f"reads is {self.reads!r}: pass a list of names, such as ['search', 'get_*']")
+        for option, names in (("reads", self.reads), ("may_end_early", self.may_end_early)):
+            if isinstance(names, str) or not all(type(name) is str for name in names):
+                raise TypeError(f"{option} is {names!r}: pass a list of names, such as ['search', 'get_*']")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
             raise TypeError(
                 f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
@@ -140,14 +145,12 @@ class Served:
         continues: Whether it starts from a checkpoint of an earlier run of its turn.
         is_lost: Whether the saga has given it up, or will. It must then leave the saga to the next run.
         undeclared: By the path of their task, the undeclared tools that a later run would call again.
-        cut_short: Returns why one of its agents has stopped before it was done, if so.
     """
 
     name: str
     continues: bool = False
     is_lost: bool = False
     undeclared: dict[str, str] = field(default_factory=dict[str, str])
-    cut_short: Callable[[], str] = str
 
 
 class Reader(Protocol):
@@ -161,6 +164,7 @@ class Transaction:
     """The client's side of one saga. Its workflow starts with the first effect, or at once with an idempotency key.
 
     Attributes:
+        graph_tools: The tools of the graph that it runs.
         earlier: What its thread has spent and read before.
         carried: What counts of the saga whose run it finishes, if that has stopped after its pivot.
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
@@ -172,12 +176,17 @@ class Transaction:
         shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
         served: Set if a worker makes its run for a turn.
         recorder: Set if its run is recorded or replayed.
+        save_reads: Stores what its reads mean for the policy, while it runs a graph that has a thread.
     """
 
     def __init__(
         self, engine: Engine, options: TransactionOptions, *, lease: timedelta, resume_within: timedelta
     ) -> None:
-        self.engine, self.options, self.memo, self.reads = engine, options, CallMemo(), Reads()
+        self.engine = engine
+        self.options = options
+        self.memo = CallMemo()
+        self.graph_tools = GraphTools()
+        self.reads = Reads(self.graph_tools)
         self._lease, self._resume_within = lease, resume_within
         self.state: Running | Finished = Running()
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
@@ -191,6 +200,7 @@ class Transaction:
         self.shown_undos: set[int] | None = None
         self.served: Served | None = None
         self.recorder: Recorder | None = None
+        self.save_reads: Work[None] | None = None
         self._tools: dict[str, AnyTool] = {}
         self._principal: Principal | None = None
         engine.transactions.add(self)
@@ -332,8 +342,9 @@ class Transaction:
 
     async def save(self, *, pause: bool = False) -> None:
         """Send the memo to the saga. With ``pause``, the saga then waits to be resumed."""
-        remote = self.remote
-        has_news = self.memo.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.memo.entries)
+        remote, memo = self.remote, self.memo
+        has_objections = memo.refused() or memo.unfinished.stops
+        has_news = has_objections or self.reads.read_untrusted or any(entry.committed_in for entry in memo.entries)
         if pause and not remote.started and self._principal and (has_news or self.decisions.announce_step):
             # Only the saga can tell the run that resumes this one.
             with suppress(WorkflowAlreadyStartedError):
@@ -426,7 +437,8 @@ class Transaction:
     async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
         remote = self.remote
         # Only its key has started the saga, so that the run ends as one without a saga would.
-        in_vain = cause is not None and self.key is not None and not self.memo.entries
+        has_failed_check = bool(self.memo.decision.failed_check)
+        in_vain = cause is not None and self.key is not None and not (self.memo.entries or has_failed_check)
         cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
         if remote.started and remote.ended is None:
             try:
@@ -442,11 +454,11 @@ class Transaction:
         if remote.ended is not None:
             self.show_undos(remote.ended.report, caller)
             return None if in_vain else remote.ended.report
-        if error is not None or self.state.failure is not None:
+        if error is not None or (self.state.failure is not None and not has_failed_check):
             return None
         if remote.started:
             raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
-        if cause is None or not self.memo.entries or self.memo.finishes:
+        if cause is None or not (self.memo.entries or has_failed_check) or self.memo.finishes:
             return None
         # None of its calls has reached Temporal.
         cause = cause.model_copy(update={"undeclared": tuple(sorted(self.memo.undeclared))})
@@ -461,12 +473,37 @@ class Transaction:
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
         if reason := memo.decision.failed_check or memo.decision.abort_reason:
             return Cause(kind=CauseKind.CHECK if memo.decision.failed_check else CauseKind.ABORTED, message=reason)
+        if cause := self.why_unfinished():
+            return cause
         if message := memo.why_misjudged():
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
-        if self.options.on_refusal != "continue" and (refused := memo.refused()):
-            kind = CauseKind.REFUSED if memo.effects() else CauseKind.NO_EFFECT
-            return Cause(kind=kind, message=memo.why_unsettled(refused[0]))
-        return None if self.remote.started else self._why_incomplete()
+        return self._why_refused() or (None if self.remote.started else self._why_incomplete())
+
+    def _why_refused(self) -> Cause | None:
+        refused = self.memo.refused()
+        if not refused or self.options.on_refusal == "continue":
+            return None
+        first = refused[0]
+        message = first.refusal or f"{first.tool} was interrupted, and the run has ended without it"
+        return self._stopped_by(CauseKind.REFUSED, message, self.memo.advice_on(first))
+
+    def why_unfinished(self) -> Cause | None:
+        """Return why the run was not seen to finish; None if no agent has stopped early, and no task still waits."""
+        unfinished = self.memo.unfinished
+        if unfinished.stops:
+            stop = unfinished.stops[0]
+            advice = f"if the work is complete when that happens, pass wrap(may_end_early=[{stop.agent.path!r}])"
+            return self._stopped_by(CauseKind.ABORTED, stop.reason, advice)
+        if unfinished.waiting:
+            message = f"the run was paused at {unfinished.waiting[0]}, and has ended without continuing there"
+            return self._stopped_by(CauseKind.NOT_COMMITTED, message, KEEP_NODES)
+        return None
+
+    def _stopped_by(self, kind: CauseKind, message: str, advice: str) -> Cause:
+        """A cause of that kind, unless there is nothing to undo: the graph's own answer is then still true."""
+        if not self.memo.effects():
+            return Cause(kind=CauseKind.NO_EFFECT, message=message)
+        return Cause(kind=kind, message=message, advice=advice)
 
     def _why_incomplete(self) -> Cause | None:
         """Apply ``all_or_none`` to the first part of a run whose rest has no step, and so no workflow that would."""

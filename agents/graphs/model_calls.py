@@ -1,40 +1,31 @@
 """The callbacks by which a run sees each call of a chat model: for the audit log, budgets, the rate and cut answers."""
 
-import asyncio
 import hashlib
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler, BaseCallbackHandler
-from langchain_core.messages import AIMessage, BaseMessage, ToolCall
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
 from langchain_core.outputs import LLMResult
-from pydantic_core import PydanticCustomError, ValidationError
 from typing_extensions import override
 
-from countermand.agents.calls.caller import AsyncCaller, SyncCaller
+from countermand.agents.calls.caller import AsyncCaller, SyncCaller, is_on_loop
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.step import agent_in
 from countermand.agents.calls.transaction import Transaction
-from countermand.agents.models.answers import FINISH_DESCRIPTIONS, FINISH_REASONS, Finish, finish_of
+from countermand.agents.graphs.malformed_calls import MalformedCalls
 from countermand.agents.models.names import reports_finish_reason
 from countermand.saga.driven.messages import ModelDecision, ModelRequest
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
-from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import well_formed
-from countermand.tools.langchain import catalog
-from countermand.tools.langchain.saga_tool import current_scope
-
-_CUT_OFF = "countermand_cut_off"
-"""The only argument that is left to a call of an incomplete answer. A checkpoint keeps it, for any later process."""
 
 MODEL_NAME = "countermand_model"
 """The entry of a call's metadata with the name by which a team knows the model."""
 
-_AGAIN = "this call may be incomplete, and was not run: make it again"
 _PARTS = ("tool_calls", "invalid_tool_calls", "tool_call_id")
 
 
@@ -45,6 +36,7 @@ class _Call:
     name: str
     prompt: str
     streamed: bool = False
+    chunks: list[AIMessageChunk] = field(default_factory=list[AIMessageChunk])
 
 
 def model_handlers(scope: CallScope, *, refuses_cut_off: bool = True) -> list[BaseCallbackHandler]:
@@ -57,10 +49,9 @@ class _ModelWatcher(BaseCallbackHandler):
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, scope: CallScope, *, refuses_cut_off: bool) -> None:
-        self._scope, self._transaction, self._refuses_cut_off = scope, scope.transaction, refuses_cut_off
+        self._transaction = scope.transaction
+        self._malformed = MalformedCalls(scope) if refuses_cut_off else None
         self._calls: dict[UUID, _Call] = {}
-        # Code that reads a stream itself has its own copy of the answer, with the truncated arguments.
-        self._cut_off: set[str | None] = set()
 
     @override
     def on_chat_model_start(
@@ -78,13 +69,21 @@ class _ModelWatcher(BaseCallbackHandler):
             transaction.apply_options()
         model, name = model_in(metadata)
         call = self._calls[run_id] = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
-        if _is_gated(transaction) and not _is_on_loop():
+        if _is_gated(transaction) and not is_on_loop():
             SyncCaller(transaction.engine.submit, lambda _: _admit(transaction, call.agent)).wait()
 
     @override
-    def on_llm_new_token(self, token: object, *, run_id: UUID, **kwargs: Any) -> None:
+    def on_llm_new_token(self, token: object, *, run_id: UUID, chunk: object = None, **kwargs: Any) -> None:
         if call := self._calls.get(run_id):
             call.streamed = True
+            message = getattr(chunk, "message", None)
+            if isinstance(message, AIMessageChunk) and message.tool_call_chunks:
+                call.chunks.append(message)
+
+    @override
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if (call := self._calls.pop(run_id, None)) and self._malformed:
+            self._malformed.stream_failed(call.chunks)
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
@@ -92,14 +91,23 @@ class _ModelWatcher(BaseCallbackHandler):
         if call is None or answer is None:
             return
         reply, decisions = _digest_of([answer]), self._transaction.decisions
-        finish = finish_of(answer, reason_expected=reports_finish_reason(call.model, streamed=call.streamed))
-        self._cut_off -= {made["id"] for made in answer.tool_calls}
-        cut_off = self._disarm(answer, finish) if finish.is_partial and self._refuses_cut_off else ()
+        tools = self._transaction.graph_tools
+        # LangChain's clients of real providers name the provider, and all of these say why a stream has ended.
+        is_providers_stream = call.streamed and "model_provider" in answer.response_metadata
+        reason_expected = is_providers_stream or reports_finish_reason(call.model, streamed=call.streamed)
+        refused = (
+            self._malformed.correct(answer, call.chunks, reason_expected=reason_expected) if self._malformed else []
+        )
+        # A name that a model made up may contain personal data.
+        cut_off = tuple(
+            (name if tools.is_declared(name, in_subgraph=True) else "", _digest(args)) for name, args in refused
+        )
         decision = ModelDecision(
             id=run_id.hex, agent=call.agent, model=call.name, prompt=call.prompt, reply=reply, cut_off=cut_off
         )
         decisions.add(decision, cast("JsonObject | None", answer.usage_metadata), call.model)
-        if not self._transaction.remote.started and any(has_effect(made["name"]) for made in answer.tool_calls):
+        asks_for_effect = any(tools.has_effect(made["name"], in_subgraph=True) for made in answer.tool_calls)
+        if asks_for_effect and not self._transaction.remote.started:
             # An interrupt before the call would start the saga. Only within a task can its principal be read.
             with suppress(Exception):  # The call itself reports it.
                 self._transaction.apply_options()
@@ -109,29 +117,8 @@ class _ModelWatcher(BaseCallbackHandler):
     def on_tool_start(
         self, serialized: dict[str, Any], input_str: str, *, inputs: dict[str, Any] | None = None, **kwargs: Any
     ) -> None:
-        name, call_id = serialized["name"], kwargs.get("tool_call_id")
-        if _CUT_OFF in (inputs or {}) or (call_id and call_id in self._cut_off):
-            if has_effect(name):
-                (current_scope() or self._scope).note_invalid(name, call_id)
-            # A ``ToolNode`` gives an error of this type to the model.
-            problem = PydanticCustomError("cut_off", _AGAIN)
-            raise ValidationError.from_exception_data(name, [{"type": problem, "loc": (_CUT_OFF,), "input": None}])
-
-    def _disarm(self, answer: AIMessage, finish: Finish) -> tuple[tuple[str, str], ...]:
-        """Remove the arguments of an answer's calls. Returns the calls' tools, and digests of those arguments."""
-        if not finish_of(answer, reason_expected=False).is_partial:
-            answer.response_metadata["finish_reason"] = FINISH_REASONS[finish]
-        calls = [*answer.tool_calls, *(call for call in answer.invalid_tool_calls if call["id"] and call["name"])]
-        self._cut_off |= {call["id"] for call in calls}
-        answer.invalid_tool_calls = []
-        answer.tool_calls = [
-            ToolCall(
-                name=str(call["name"]), args={_CUT_OFF: FINISH_DESCRIPTIONS[finish]}, id=call["id"], type="tool_call"
-            )
-            for call in calls
-        ]
-        # A name that a model made up may contain personal data.
-        return tuple((str(c["name"]) if c["name"] in catalog.names() else "", _digest(c["args"])) for c in calls)
+        if self._malformed:
+            self._malformed.check_call(serialized["name"], inputs or {}, kwargs.get("tool_call_id"))
 
 
 class _AsyncGate(AsyncCallbackHandler):
@@ -146,7 +133,7 @@ class _AsyncGate(AsyncCallbackHandler):
     @property
     @override
     def ignore_chat_model(self) -> bool:
-        return not (_is_gated(self._transaction) and _is_on_loop())
+        return not (_is_gated(self._transaction) and is_on_loop())
 
     @override
     async def on_chat_model_start(self, *args: Any, metadata: dict[str, Any] | None = None, **kwargs: Any) -> None:
@@ -166,20 +153,8 @@ def answer_in(response: LLMResult) -> AIMessage | None:
     return answer if isinstance(answer, AIMessage) else None
 
 
-def has_effect(name: str) -> bool:
-    """Whether a name is that of declared tools, none of which only reads."""
-    effects = (tool.effect is not Effect.READ or name == RUN_PLAN_SCRIPT for tool in catalog.namesakes(name))
-    return name in catalog.names() and all(effects)
-
-
 def _is_gated(transaction: Transaction) -> bool:
     return bool(transaction.options.budgets or transaction.engine.limits_models)
-
-
-def _is_on_loop() -> bool:
-    with suppress(RuntimeError):
-        return asyncio.get_running_loop().is_running()
-    return False
 
 
 async def _admit(transaction: Transaction, agent: str | None) -> None:

@@ -19,21 +19,23 @@ from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
 from langgraph.types import Command
 
-from countermand.agents.calls.approvals import drop_unanswered
+from countermand.agents.calls.approvals import Question, addressed, answers_in
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
     interrupts,
+    missing_nodes,
     names_interrupts,
     without_stale_answers,
 )
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Check, Finished, Transaction, TransactionOptions, logger
+from countermand.agents.calls.transaction import KEEP_NODES, Check, Finished, Transaction, TransactionOptions, logger
 from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spent_on
 from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
+from countermand.agents.graphs.endings import GraphRun
 from countermand.agents.graphs.model_calls import model_handlers
-from countermand.agents.graphs.tasks import GraphRun, TaskWatcher, is_failure
+from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
     REMEMBERED,
     STAMP,
@@ -74,16 +76,21 @@ class Run:
         served = self.transaction.served if owns else None
         # A dry run must not continue or settle the sagas of its thread.
         self.thread = None if served or self.transaction.options.dry_run else Thread.of(start.graph, config)
+        # The thread that keeps what the run has read. A served run has one too.
+        self._keeper = Thread.of(start.graph, config) if served else self.thread
+        self.transaction.save_reads = self._save_reads if self._keeper else None
+        self.transaction.graph_tools.use(start.graph)
         self.delivery = Delivery(self.transaction, self.thread, start, undoes=options.on_fork == "undo")
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
         self._has_tainted, self._since = False, ""
+        self._keeping_ids = asyncio.Lock()
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
         self.watcher = TaskWatcher(outer, options, self._root)
         if served:
-            self.watcher.continues, served.cut_short = served.continues, self.watcher.cut_short
+            self.watcher.endings.continues = served.continues
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
         self._options, self._handlers = options, model_handlers(self.scope)
         self._recorder = self.transaction.recorder if owns else None
@@ -101,6 +108,11 @@ class Run:
             {"callbacks": self._config.get("callbacks")}, {"callbacks": [*self._handlers, self.watcher]}
         )
         return self._config | {"callbacks": watched.get("callbacks")}
+
+    @property
+    def must_begin(self) -> bool:
+        """Whether ``begin`` has to run before the graph, since the run may continue or repeat an earlier one."""
+        return self.thread is not None or self.delivery.key is not None or self.watcher.endings.continues
 
     @property
     def must_save(self) -> bool:
@@ -131,6 +143,8 @@ class Run:
     async def begin(self, caller: Caller) -> None:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
+        if thread is None and self._keeper is not None:
+            await self._continue_served(self._keeper, caller)
         origin = await thread.origin(caller) if thread else None
         if self.owns:
             self.repeated = await self.delivery.first_result(origin, caller)
@@ -139,6 +153,18 @@ class Run:
         elif origin is not None:
             # A run in a repeated block settles nothing, and must not make the thread forget its sagas.
             self._stamp_checkpoints(origin.stamp)
+
+    async def _continue_served(self, thread: Thread, caller: Caller) -> None:
+        """Prepare to continue from the checkpoint of an earlier run of the same turn."""
+        if saved := await thread.read(thread.config, caller):
+            self._check_nodes(missing_nodes(thread.graph, saved))
+        await self._load_reads(thread, caller)
+
+    def _check_nodes(self, missing: list[str]) -> None:
+        """Fail the transaction if the run would skip a node, as it does after a release that has renamed one."""
+        if missing:
+            why = f"the run has yet to continue at the node {missing[0]!r}, which the graph no longer has"
+            self.transaction.fail(CountermandError(f"{why}: {KEEP_NODES}"))
 
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
@@ -230,20 +256,32 @@ class Run:
 
     async def save(self, caller: Caller) -> None:
         """Store what a later run has to know: that the thread is tainted, and that the saga waits to be resumed."""
-        await self._save_taint(caller)
+        await self._save_reads(caller)
         if self._must_pause:
             self._note_pause()
             if self.owns:
                 await self.transaction.save(pause=True)
                 await self._save_recording()
 
-    async def _save_taint(self, caller: Caller) -> None:
-        if self.thread is not None and self._must_taint:
-            try:
-                await self.thread.taint(caller)
-            except Exception as problem:  # noqa: BLE001 - raised after the rollback
-                self.transaction.fail(problem)
-            self._has_tainted = True
+    async def _save_reads(self, caller: Caller) -> None:
+        """Store the taint and the ids that the run has read, before a checkpoint can have the results."""
+        thread, reads = self._keeper, self.transaction.reads
+        try:
+            if thread and self._must_taint:
+                await thread.taint(caller)
+                self._has_tainted = True
+            if thread and reads.has_new_ids:
+                # In turns, so that the newest checkpoint has all ids.
+                async with self._keeping_ids:
+                    await thread.keep_ids(self._root.name, reads.dump_ids(), caller)
+        except NotImplementedError:
+            logger.info("a sync node can't use an async checkpointer: its reads are stored between the supersteps")
+        except Exception as problem:  # noqa: BLE001 - raised after the rollback
+            self.transaction.fail(problem)
+
+    async def _load_reads(self, thread: Thread, caller: Caller) -> None:
+        if ids := await thread.kept_ids(self._root.name, caller):
+            self.transaction.reads.load_ids(ids)
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         """Note how the graph has ended, and finish the transaction if it is the run's own."""
@@ -251,7 +289,9 @@ class Run:
         if self._paused and isinstance(error, GeneratorExit):
             # By now another run may have resumed the saga.
             return None
-        await self._save_taint(caller)
+        if self._must_taint:
+            await self._save_reads(caller)
+        transaction.save_reads = None
         transaction.unfinished.discard(self)
         if self._paused:
             transaction.memo.paused.remove(root.name)
@@ -264,13 +304,20 @@ class Run:
         if self.owns and is_failure(error):
             # The error is the cause anyway, and after a pivot the run may be resumed.
             transaction.memo.stopped_by_error(root.name, root.step)
-        elif root.cut_short or is_failure(error):
-            transaction.memo.set_failed(root.parent, root.name, failed=True)
-            if self.owns:
-                transaction.memo.decision.abort_reason = transaction.memo.decision.abort_reason or root.cut_short
-        if error is None and not pauses and transaction.first is None:
-            await self._before_commit(caller)
+        elif is_failure(error):
+            self.watcher.endings.graph_ended(root, failed=True)
+        elif error is None and not pauses:
+            await self._reach_end(caller)
         return await self._finish(error, caller) if self.owns else None
+
+    async def _reach_end(self, caller: Caller) -> None:
+        """Account for a graph that has returned."""
+        self.watcher.endings.run_ended()
+        if not self.owns:
+            # The block around the run may try it again.
+            self.watcher.endings.graph_ended(self._root, failed=False)
+        if self.transaction.first is None:
+            await self._before_commit(caller)
 
     async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
         finished = await self.transaction.finish(error if is_failure(error) else None, caller)
@@ -290,18 +337,25 @@ class Run:
     async def _before_commit(self, caller: Caller) -> None:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
         transaction, memo, output = self.transaction, self.transaction.memo, self.watcher.output
-        # A check would look for effects that a dry run has not had.
-        checked = memo.effects() and not transaction.options.dry_run
         try:
-            if checked and self.thread and self._session_limit.is_set:
+            if memo.effects() and self.thread and self._session_limit.is_set:
                 await self._check_session(self.thread, caller)
-            doomed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
-            if self._options.check and checked and not (doomed or transaction.next_deadline()):
+            if self._options.check and self._needs_check():
                 await _check(self._options.check, output, transaction, caller)
             if self.owns:
                 await self.delivery.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
+
+    def _needs_check(self) -> bool:
+        """Whether the caller would get the run's answer as a final one. A model may claim effects that it never had."""
+        transaction, memo = self.transaction, self.transaction.memo
+        if transaction.options.dry_run or transaction.next_deadline():
+            # The check would look for effects that a dry run has not had, or that a later message may add.
+            return False
+        has_failed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
+        will_be_undone = self.owns and memo.effects() and transaction.why_unfinished()
+        return not (has_failed or will_be_undone)
 
     async def _check_session(self, thread: Thread, caller: Caller) -> None:
         """Keep the run from committing if it exceeds the session's limit together with the runs that overlap with it.
@@ -333,17 +387,19 @@ class Run:
             waits = await awaits_provider(transaction, await thread.state(caller), stamp)
             self.input = Command(update=self.input) if waits else self.input
         if self.input is None or isinstance(self.input, Command):
-            stamp = await self._continue(origin)
-            if names_interrupts(self.input):
-                self.input = without_stale_answers(self.input, (await thread.state(caller)).interrupts)
+            stamp = await self._resume(thread, origin, caller)
             if origin.edits or thread.checkpoint_id:
                 self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
+                if not origin.is_paused_here:
+                    # An update may have answered in a task's place, and a fork may never reach that task.
+                    transaction.memo.unfinished.dismiss_waiting(stamp.run)
         elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
-            stamp = await self._continue(origin)
+            stamp = await self._continue(thread, origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
             if stamp.run in transaction.memo.paused:
                 transaction.memo.paused.remove(stamp.run)
+                transaction.memo.unfinished.dismiss_waiting(stamp.run)
                 transaction.memo.set_failed((), stamp.run, failed=True)
         else:
             undone, stamp = await settle(transaction, stamp)
@@ -354,13 +410,31 @@ class Run:
                     caller.send(_report_event(report))
         return stamp
 
-    async def _continue(self, origin: Origin) -> Stamp:
+    async def _resume(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
+        """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
+        if isinstance(self.input, Command) and any(map(Question.asked_by, origin.interrupts)):
+            self.input = addressed(self.input, origin.interrupts)
+        # An invalid answer raises before the saga is taken over, so that its question stays open.
+        answers = answers_in(self.input, origin.interrupts) if isinstance(self.input, Command) else []
+        stamp = await self._continue(thread, origin, caller)
+        self._check_nodes(origin.missing_nodes)
+        for answer in answers:
+            for entry in self.transaction.memo.entries:
+                entry.take(answer)
+        if answers:
+            # A rejection must outlast a crash that comes before its call is sent again.
+            await self.transaction.save()
+        if names_interrupts(self.input):
+            self.input = without_stale_answers(self.input, origin.interrupts)
+        return stamp
+
+    async def _continue(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         transaction, stamp = self.transaction, origin.stamp
-        self._root.name, self.watcher.continues = stamp.run, True
+        self._root.name = stamp.run
+        self.watcher.endings.continues = True
         if stamp.saga != transaction.remote.id:
             stamp = await resume(transaction, origin)
-        if getattr(self.input, "resume", None) is None:
-            drop_unanswered(transaction.memo)
+        await self._load_reads(thread, caller)
         return stamp
 
 
@@ -369,8 +443,10 @@ async def _check(check: Check, state: object, transaction: Transaction, caller: 
     remote, decision = transaction.remote, transaction.memo.decision
     seconds = remote.start.lease.total_seconds()
     report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
-    if finishes := transaction.memo.finishes:
-        earlier = (await read_saga(await transaction.engine.client(), finishes)).as_report()
+    # A run that is finished after its pivot, or replayed, relies on the steps of earlier sagas.
+    reused = [entry.committed_in for entry in transaction.memo.entries if not entry.released]
+    for saga_id in dict.fromkeys(filter(None, (transaction.memo.finishes, *reused))):
+        earlier = (await read_saga(await transaction.engine.client(), saga_id)).as_report()
         report = report.model_copy(update={"steps": (*earlier.steps, *report.steps)})
 
     async def awaited(verdict: Awaitable[bool]) -> bool:

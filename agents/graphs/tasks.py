@@ -1,65 +1,37 @@
 """``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langchain_core.messages import BaseMessage, HumanMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
-from pydantic_core import to_jsonable_python
 from typing_extensions import override
 
-from countermand.agents.calls.approvals import Questions
-from countermand.agents.calls.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
-from countermand.agents.calls.memo import CALLED, DETACHED, HANDLER, Level, Position
+from countermand.agents.calls.langgraph_internals import (
+    current_messages,
+    interrupts,
+    is_called,
+    is_error_handler,
+    subgraph_number,
+)
+from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Level
 from countermand.agents.calls.scope import TASK, CallScope
-from countermand.agents.calls.step import Task, without_defaults
+from countermand.agents.calls.step import Task, agent_in
 from countermand.agents.calls.transaction import TransactionOptions
+from countermand.agents.calls.unfinished import Agent
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, undo_to
-from countermand.agents.graphs.model_calls import answer_in, has_effect
-from countermand.agents.models.answers import FINISH_DESCRIPTIONS, finish_of
+from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
+from countermand.agents.graphs.model_calls import answer_in
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.masking import masked
-from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph with ``on_refusal="continue"`` marks its tasks."""
-
-_LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
-_MODEL_NODES = {"model", "agent"}
-
-
-@dataclass
-class GraphRun:
-    """One run of the outermost graph or of a subgraph.
-
-    Attributes:
-        parent: The position of the task that runs it.
-        name: Its name in positions; the same when it is run again.
-        resumable: Whether its tasks can be interrupted.
-        interrupted: Whether a task has asked a question, or a breakpoint was reached.
-        stopped: Whether it has ended at that interrupt.
-        cut_short: Why its agent has stopped before it was done, if so.
-        calling_answer: The id of its model's last answer, if that has calls.
-    """
-
-    parent: Position
-    name: str
-    resumable: bool = False
-    interrupted: bool = False
-    stopped: bool = False
-    cut_short: str = ""
-    calling_answer: str | None = None
-    messages: Sequence[object] = ()
-    step: int = 0
-    may_continue: bool = False
 
 
 @dataclass
@@ -68,6 +40,8 @@ class _Execution:
 
     Attributes:
         id: LangGraph's id of the task, under which its writes are stored.
+        path: The names of the nodes and tools that lead to it, and of its own node.
+        speaker: It, as an agent. It is one if it calls a model.
         run_id: Its LangChain run.
         first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
         children: The names of the ``@task``s and subgraphs that this attempt and earlier ones have started.
@@ -77,7 +51,8 @@ class _Execution:
     id: str
     task: Task
     graph: GraphRun
-    node: str
+    path: tuple[str, ...]
+    speaker: Speaker
     run_id: UUID
     first_subgraph: int
     children: set[str]
@@ -93,32 +68,26 @@ class TaskWatcher(GraphCallbackHandler):
         countermand_scope: The scope of the run's calls.
         root: The run of the outermost graph.
         output: What that graph has returned.
-        continues: Whether the run continues from a checkpoint, and not from new input.
+        endings: Sees whether its agents finish.
         renumbered: After which superstep an update or a fork has added steps, and how many at most.
     """
 
     run_inline = True
     raise_error = True
-    ignore_chat_model = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, outer: CallScope, options: TransactionOptions, root: GraphRun) -> None:
         self._tasks: dict[str, Task] = {}
         self.countermand_scope, self.root = outer.nested(options, self._tasks), root
         self.output: object = None
-        self.continues = False
+        self.endings = Endings(outer.transaction, options.may_end_early)
         self.renumbered: tuple[int, int] | None = None
         self._transaction, self._memo = outer.transaction, outer.transaction.memo
         self._graphs: dict[UUID | None, GraphRun] = {}
         self._executions: dict[str, _Execution] = {}
         self._within: dict[UUID | None, _Execution | None] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
-        self._unanswered: dict[str | None, bool] = {}
-
-    def cut_short(self) -> str:
-        """Why an agent that is still running has stopped before it was done; empty if none has."""
-        running = self._memo.running_graphs
-        graphs = [graph for graph in [*self._graphs.values()] if (graph.parent, graph.name) in running]
-        return next((graph.cut_short for graph in (self.root, *graphs) if graph.cut_short), "")
+        self._tool_names: dict[UUID | None, str] = {}
+        self._speakers: dict[UUID, Speaker] = {}
 
     @override
     def on_chain_start(
@@ -149,20 +118,12 @@ class TaskWatcher(GraphCallbackHandler):
     @override
     def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
         execution = self._within.get(run_id)
-        match outputs:
-            case _ if graph := self._graphs.get(run_id):
-                self.output = outputs if graph is self.root else self.output
-                self._read_messages(graph, outputs, graph.step + 1)
-                self._end_graph(graph, execution, None)
-            case {"jump_to": "end"} if execution and execution.node.startswith(_LIMITS):
-                execution.graph.cut_short = "the agent reached its limit of calls"
-            case {"messages": [AIMessage(id=str(id_), tool_calls=[])]} if (
-                execution and id_ == execution.graph.calling_answer
-            ):
-                # As ``create_react_agent`` does at its recursion limit.
-                execution.graph.cut_short = "the agent dropped its model's last calls"
-            case _:
-                pass
+        if graph := self._graphs.get(run_id):
+            self.output = outputs if graph is self.root else self.output
+            self._read_messages(graph, outputs, graph.step + 1)
+            self._end_graph(graph, execution, None)
+        elif execution and execution.run_id == run_id:
+            self.endings.node_returned(execution.speaker, outputs)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -171,6 +132,10 @@ class TaskWatcher(GraphCallbackHandler):
         elif (execution := self._within.get(run_id)) and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             execution.graph.interrupted = True
+            # A handler need not run again: its node may succeed when the run is resumed.
+            is_handler = any(level.path.startswith(HANDLER) for level in execution.task.position)
+            if execution.run_id == run_id and execution.graph.resumable and not is_handler:
+                self._memo.unfinished.task_paused(execution.task.position, execution.speaker.agent.path)
         elif is_failure(error):
             self._note_failure(run_id)
 
@@ -178,6 +143,8 @@ class TaskWatcher(GraphCallbackHandler):
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if graph := self._graphs.get(event.run_id):
             graph.interrupted = graph.stopped = True
+            if event.status == "interrupt_before" and graph.parent and graph.resumable:
+                self._memo.unfinished.graph_paused(graph.parent, graph.name, "/".join(graph.path))
 
     @override
     def on_tool_start(
@@ -191,6 +158,11 @@ class TaskWatcher(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         self.on_retriever_start(serialized, input_str, run_id=run_id, parent_run_id=parent_run_id)
+        self._tool_names[run_id] = serialized["name"]
+        self.endings.tool_started(serialized["name"])
+        if (execution := self._within[run_id]) and not execution.task.messages:
+            # A resumed run may begin with this task, and the policy must still know what the thread has read.
+            execution.task.messages = current_messages()
         if DECLARED not in (metadata or {}):
             scope = current_scope()
             (scope if isinstance(scope, CallScope) else self.countermand_scope).note_undeclared(serialized["name"])
@@ -206,7 +178,7 @@ class TaskWatcher(GraphCallbackHandler):
         if error_in(output) is not None:
             self._note_failure(run_id)
         elif message := message_in(output):
-            self._unanswered[message.tool_call_id] = False
+            self.endings.tool_answered(self._tool_names.get(run_id, ""), message.tool_call_id)
 
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -214,25 +186,59 @@ class TaskWatcher(GraphCallbackHandler):
             self._note_failure(run_id)
 
     @override
-    def on_llm_error(self, error: BaseException, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        # ``ModelRetryMiddleware`` makes an answer of the last error, and the agent then seems to have finished.
-        if (execution := self._within.get(parent_run_id)) and execution.node == "model":
-            execution.graph.cut_short = f"the agent's model failed with {type(error).__name__}"
+    def on_chat_model_start(
+        self,
+        serialized: dict[str, Any],
+        messages: list[list[BaseMessage]],
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        invocation_params: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        execution = self._within.get(parent_run_id)
+        # LangChain marks the calls that its middleware makes for itself, as for a summary.
+        if execution is None or "lc_source" in (metadata or {}):
+            return
+        speaker = execution.speaker
+        if (path := self._path_to(parent_run_id)) != execution.path:
+            if not (invocation_params or {}).get("tools"):
+                # A tool uses the model for its own result, as a translation does. No work depends on that answer.
+                return
+            speaker = Speaker(Agent("/".join(path)), speaker.position, speaker.graph)
+        self._speakers[run_id] = speaker
+        self.endings.read(messages[0], execution.graph, execution.graph.step)
 
     @override
-    def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        if not ((answer := answer_in(response)) and (execution := self._within.get(parent_run_id))):
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if (speaker := self._speakers.pop(run_id, None)) and is_failure(error):
+            self.endings.model_failed(speaker, error)
+
+    @override
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if (answer := answer_in(response)) is None:
             return
-        if self._memo.entries and not self._transaction.remote.started:
-            # A pause would start the saga, to keep the refusals. Only within a task can its principal be read.
+        if speaker := self._speakers.pop(run_id, None):
+            self.endings.model_answered(speaker, answer)
+        if (self._memo.entries or self._memo.unfinished.stops) and not self._transaction.remote.started:
+            # A pause would start the saga, to keep these. Only within a task can its principal be read.
             self._transaction.apply_options()
+        in_subgraph = speaker is None or speaker.graph is not self.root
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
-        for name in filter(has_effect, (call["name"] or "" for call in answer.invalid_tool_calls)):
-            (current_scope() or self.countermand_scope).note_invalid(name, None)
-        if execution.node in _MODEL_NODES:
-            finish = finish_of(answer, reason_expected=False)
-            execution.graph.cut_short = FINISH_DESCRIPTIONS[finish] if finish.is_partial else ""
-            execution.graph.calling_answer = answer.id if answer.tool_calls else None
+        for name in (call["name"] or "" for call in answer.invalid_tool_calls):
+            if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
+                (current_scope() or self.countermand_scope).note_invalid(name, None)
+
+    def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
+        """The names of the nodes and tools within which a LangChain run takes place."""
+        execution = cast("_Execution", self._within[run_id])
+        tools: list[str] = []
+        while run_id is not None and run_id != execution.run_id:
+            if run_id in self._tool_names:
+                tools.insert(0, self._tool_names[run_id])
+            run_id = self._parents.get(run_id)
+        return (*execution.path, *tools)
 
     def _start_task(
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
@@ -252,9 +258,11 @@ class TaskWatcher(GraphCallbackHandler):
             graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
             outer.task.on_failure.append((run_id, partial(self._memo.task_failed, position)))
             self._start_child(outer, path, run_id)
+            names = (*outer.path, node)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
             graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
+            names = (*graph.path, node)
         if self.renumbered is not None:
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
@@ -264,18 +272,21 @@ class TaskWatcher(GraphCallbackHandler):
             # A retry continues the count of the children, so those of the earlier attempts are passed over too.
             self._memo.child_failed(task_id, "earlier attempts")
         self._memo.task_started(position, retried=earlier is not None)
+        speaker = Speaker(Agent("/".join(names), agent_in(metadata) or ""), position, graph)
+        self._memo.unfinished.task_started(position)
+        self._memo.unfinished.take_up(speaker.agent, position)
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
-        if self.continues and not self._transaction.remote.started:
+        if self.endings.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
-        questions = Questions(self._memo, task_id) if graph.resumable else None
+        resumable_id = task_id if graph.resumable else None
         self._tasks[task_id] = task = Task(
-            position, questions, _only_call(inputs), graph.messages, outer and outer.task
+            position, resumable_id, _only_call(inputs), graph.messages, outer and outer.task
         )
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
         children = earlier.children if earlier else set[str]()
-        self._executions[task_id] = _Execution(task_id, task, graph, node, run_id, first, children)
+        self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, first, children)
         return self._executions[task_id]
 
     def _start_child(self, parent: _Execution, name: str, run_id: UUID | None) -> None:
@@ -298,7 +309,8 @@ class TaskWatcher(GraphCallbackHandler):
             outer.subgraphs.append(number)
             self._start_child(outer, name, run_id)
         position = outer.task.position
-        graph = self._graphs[run_id] = GraphRun(position, name, outer.graph.resumable and number is not None)
+        resumable = outer.graph.resumable and number is not None
+        graph = self._graphs[run_id] = GraphRun(position, name, self._path_to(run_id), resumable)
         outer.task.show_messages(self._transaction)
         outer.task.on_failure.append((run_id, partial(self._memo.set_failed, position, name, failed=True)))
         self._memo.set_failed(position, name, failed=False)
@@ -312,8 +324,8 @@ class TaskWatcher(GraphCallbackHandler):
         """
         if self._memo.children_with_effects(execution.task.position) - execution.children:
             self._stop(
-                f"{execution.node} can't be retried after it was resumed: LangGraph may run its finished @tasks and "
-                "subgraphs again. Move the code that failed into a @task or a node of its own"
+                f"{execution.path[-1]} can't be retried after it was resumed: LangGraph may run its finished @tasks "
+                "and subgraphs again. Move the code that failed into a @task or a node of its own"
             )
 
     def _stop(self, reason: str) -> NoReturn:
@@ -323,48 +335,29 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
         if outer is not None:
-            # Unless the outer graph's own model answers afterwards, nobody has seen that the work is unfinished.
-            outer.graph.cut_short = outer.graph.cut_short or graph.cut_short
             self._memo.running_graphs.discard((graph.parent, graph.name))
             if is_failure(error) and not graph.name.startswith(DETACHED):
                 self._memo.child_failed(outer.id, graph.name)
             # The interrupt of a graph with its own thread does not pause the graph around it.
-            if graph.cut_short or is_failure(error) or (graph.stopped and graph.name.startswith(DETACHED)):
-                self._memo.set_failed(graph.parent, graph.name, failed=True)
+            is_left_paused = graph.stopped and graph.name.startswith(DETACHED)
+            if is_left_paused or not isinstance(error, GraphInterrupt):
+                self.endings.graph_ended(graph, failed=is_left_paused or is_failure(error))
 
     def _read_messages(self, graph: GraphRun, state: object, step: int) -> None:
-        """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
-
-        A limit, a reviewer or the application may answer in its place.
-        """
         match state:
             case {"messages": object() as messages} | object(messages=object() as messages):
                 graph.messages = cast("list[object]", messages) if isinstance(messages, list) else ()
+                self.endings.read(graph.messages, graph, step)
             case _:
-                return
-        answers = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
-        asking = graph.messages[-len(answers) - 1] if len(graph.messages) > len(answers) else None
-        by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
-        for call in asking.tool_calls if isinstance(asking, AIMessage) else ():
-            answer = by_id.get(call["id"] or "")
-            # The answers that new input brings along are those of earlier sagas.
-            if answer and self._unanswered.get(call["id"], self.continues) and has_effect(call["name"]):
-                args: JsonObject = to_jsonable_python(call["args"], fallback=str)
-                self._memo.add_blocked(
-                    (*graph.parent, Level(graph.name, step - 1, "blocked")),
-                    call["name"],
-                    without_defaults(tool, args) if (tool := catalog.tools().get(call["name"])) else args,
-                    call_id=answer.tool_call_id,
-                    refusal=masked(f"{call['name']}: {answer.text:.200}"),
-                    excused=graph.may_continue,
-                )
-            self._unanswered[call["id"]] = answer is None
+                pass
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
         """Note the undeclared tools in the messages of a run that was interrupted before its first step."""
-        known = catalog.names() | {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
+        built_in = {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
         for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
-            if isinstance(message, ToolMessage) and message.name and message.name not in known:
+            if not isinstance(message, ToolMessage) or not message.name or message.name in built_in:
+                continue
+            if not self._transaction.graph_tools.is_declared(message.name, in_subgraph=graph is not self.root):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
 
     def _note_failure(self, run_id: UUID) -> None:

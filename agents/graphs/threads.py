@@ -18,10 +18,10 @@ from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, empt
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder
-from langgraph.types import StateSnapshot
+from langgraph.types import Interrupt, StateSnapshot
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph
+from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph, missing_nodes, pending_interrupts
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
 from countermand.agents.calls.remote import RemoteSaga
@@ -60,6 +60,9 @@ MERGED = "countermand_merged"
 
 _TAINTED = "countermand_tainted"
 """The namespace of an empty checkpoint that marks a thread as having read untrusted text."""
+
+_IDS = "countermand_ids_"
+"""Precedes a run's name in the namespace of the checkpoints that keep the ids which its tools have returned."""
 
 REMEMBERED = 50
 """How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
@@ -106,7 +109,11 @@ def _parsed(stamp: str) -> Stamp:
 class Origin:
     """Where a run starts: the last checkpoint that a run has written, and the ``edits`` (updates and forks) since.
 
-    ``is_unfinished``: a task of that run has failed, or was interrupted.
+    Attributes:
+        is_unfinished: A task of that run has failed, or was interrupted.
+        is_paused_here: The very checkpoint that the run starts from has interrupts without an answer.
+        interrupts: Those of that checkpoint; or if it has none, those that an update has come after.
+        missing_nodes: The nodes that have yet to run, and that the graph no longer has.
     """
 
     stamp: Stamp
@@ -115,6 +122,9 @@ class Origin:
     written: datetime
     run_id: object
     is_unfinished: bool
+    is_paused_here: bool
+    interrupts: tuple[Interrupt, ...]
+    missing_nodes: list[str]
 
 
 @dataclass
@@ -173,31 +183,62 @@ class Thread:
 
     async def origin(self, caller: Caller) -> Origin | None:
         """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
-        edits, at = 0, self.config
-        while at and (saved := await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)):
-            metadata, self.start = saved.metadata, self.start if edits else saved.checkpoint["id"]
+        edits: list[CheckpointTuple] = []
+        at = self.config
+        while at and (saved := await self.read(at, caller)):
+            if not edits:
+                self.start = saved.checkpoint["id"]
             if stamp := stamp_of(saved):
-                written, run_id = datetime.fromisoformat(saved.checkpoint["ts"]), metadata.get("run_id")
-                return Origin(stamp, metadata.get("step", -1), edits, written, run_id, bool(saved.pending_writes))
-            if metadata.get("source") not in _EDITS:
+                return self._origin(saved, stamp, edits)
+            if saved.metadata.get("source") not in _EDITS:
                 break
-            edits, at = edits + 1, saved.parent_config
+            edits.append(saved)
+            at = saved.parent_config
         return None
+
+    def _origin(self, saved: CheckpointTuple, stamp: Stamp, edits: list[CheckpointTuple]) -> Origin:
+        newest_first = [pending_interrupts(each) for each in (*edits, saved)]
+        return Origin(
+            stamp=stamp,
+            step=saved.metadata.get("step", -1),
+            edits=len(edits),
+            written=datetime.fromisoformat(saved.checkpoint["ts"]),
+            run_id=saved.metadata.get("run_id"),
+            is_unfinished=bool(saved.pending_writes),
+            is_paused_here=bool(newest_first[0]),
+            interrupts=next(filter(None, newest_first), ()),
+            missing_nodes=missing_nodes(self.graph, saved),
+        )
+
+    async def read(self, at: RunnableConfig, caller: Caller) -> CheckpointTuple | None:
+        """Read a checkpoint."""
+        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)
+
+    async def keep_ids(self, run: str, ids: dict[str, list[str]], caller: Caller) -> None:
+        """Store the ids that a run's tools have returned. The messages lack those of subagents and of plain code."""
+        checkpoint = empty_checkpoint()
+        checkpoint["channel_values"] = {"ids": ids}
+        versions = checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
+        await caller.call(self.saver.put, self.saver.aput, self._at(_IDS + run), checkpoint, {"step": -1}, versions)
+
+    async def kept_ids(self, run: str, caller: Caller) -> dict[str, list[str]] | None:
+        """Read what ``keep_ids`` has stored last for a run."""
+        saved = await self.read(self._at(_IDS + run), caller)
+        return saved.checkpoint["channel_values"]["ids"] if saved else None
 
     async def is_tainted(self, caller: Caller) -> bool:
         """Whether a run on any branch of the thread has read untrusted text."""
-        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, self._taint_mark) is not None
+        return await self.read(self._at(_TAINTED), caller) is not None
 
     async def taint(self, caller: Caller) -> None:
         """Mark the thread as having read untrusted text.
 
         Its messages are no reliable record of that: a summary drops the read, and a subagent's is never among them.
         """
-        await caller.call(self.saver.put, self.saver.aput, self._taint_mark, empty_checkpoint(), {"step": -1}, {})
+        await caller.call(self.saver.put, self.saver.aput, self._at(_TAINTED), empty_checkpoint(), {"step": -1}, {})
 
-    @property
-    def _taint_mark(self) -> RunnableConfig:
-        return {"configurable": {"thread_id": self.id, "checkpoint_ns": _TAINTED}}
+    def _at(self, namespace: str) -> RunnableConfig:
+        return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace}}
 
     async def state(self, caller: Caller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""

@@ -142,7 +142,7 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None or run.delivery.key is not None:
+            if run.must_begin:
                 yield from self._shown(beginning := SyncCaller(submit, run.begin))
                 beginning.outcome.result()
             config = self._with_scope(run.config, run.scope)
@@ -171,7 +171,7 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None or run.delivery.key is not None:
+            if run.must_begin:
                 async with aclosing(self._ashown(beginning := AsyncCaller(submit, run.begin))) as chunks:
                     async for chunk in chunks:
                         yield chunk
@@ -205,8 +205,9 @@ class _Stream:
         self._config = with_inherited(self._graph, self._config)
         options = replace(options, dry_run=True) if configured(self._graph, self._config, "dry_run") else options
         if task_ids(self._config):
-            if outer is not None and options.check:
-                outer.transaction.fail(error := ValueError("check= is for the outermost graph, whose end commits"))
+            if outer is not None and (options.check or options.may_end_early):
+                option = "check" if options.check else "may_end_early"
+                outer.transaction.fail(error := ValueError(f"{option}= is for the outermost graph, whose end commits"))
                 raise error
             if outer is not None:
                 self._config = self._with_scope(self._config, outer.nested(options))

@@ -106,7 +106,13 @@ _FINISHES: Mapping[str, Finish] = {
     ),
     "refusal": Finish.REFUSED,
 }
-"""By the providers' values, in lower case. Any other value means a complete answer."""
+"""By the providers' values, in lower case."""
+
+_NORMAL = re.compile(
+    r"(stop|stop_sequence|stop_word|end|end_turn|eos|eos_token|finish|finished|complete|completed"
+    r"|tool_call|tool_calls|tool_use|function_call)+"
+)
+"""The values that mean a complete answer. LangChain concatenates those of a stream's chunks."""
 
 _FIELDS = ("finish_reason", "stop_reason", "done_reason", "stopReason")
 
@@ -130,6 +136,17 @@ def finish_of(answer: AIMessage, *, reason_expected: bool) -> Finish:
     if finish is Finish.COMPLETE and not (answer.text.strip() or answer.tool_calls or answer.invalid_tool_calls):
         return Finish.EMPTY
     return finish
+
+
+def why_incomplete(answer: AIMessage) -> str:
+    """Return why an answer has not ended normally, as part of a sentence; or an empty string if it has."""
+    finish = finish_of(answer, reason_expected=False)
+    if finish.is_partial:
+        return FINISH_DESCRIPTIONS[finish]
+    reason = _read_reason(answer.response_metadata)
+    if reason and not _NORMAL.fullmatch(reason):
+        return f"the model's answer ended for the unknown reason {reason[:MAX_SHOWN]!a}"
+    return ""
 
 
 def refusal_of(answer: AIMessage) -> str:

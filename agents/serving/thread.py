@@ -165,7 +165,7 @@ class WriteAhead(BaseCallbackHandler):
     def _risk(self) -> str:
         if tool := min(self._served.undeclared.values(), default=""):
             return f"the undeclared tool {tool} would run again: declare it, or list it in wrap(reads=[...])"
-        return self._served.cut_short()
+        return ""
 
     def _news(self) -> object:
         return self._risk(), self._transaction.memo.objections(), self._transaction.reads.is_tainted

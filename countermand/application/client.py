@@ -130,12 +130,15 @@ class Countermand:
         on_fork: OnFork = "tell",
         check: Check | None = None,
         budgets: ModelBudgets | None = None,
+        may_end_early: Collection[str] = (),
     ) -> GraphT:
         """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
 
-        A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
-        own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a run is part of that
-        saga. A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
+        A run commits if it is seen to finish, and otherwise raises ``SagaRolledBack``. A run that raises is rolled
+        back, and keeps its own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a
+        run is part of that saga.
+
+        A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
         With ``dry_run`` there, no declared effect runs, the thread is only read, and the report has the ``plan``.
 
         Args:
@@ -150,10 +153,13 @@ class Countermand:
             undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
             on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
                 the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
-            check: Gets the final state and the report of a run with steps, before its commit and its queued calls. If
-                it returns False, raises, or takes longer than the ``lease``, the saga is rolled back. It may be async.
+            check: Gets the final state and the report of a run, before its commit and its queued calls; also if the run
+                had no effect. If it returns False, raises, or takes longer than the ``lease``, the saga is rolled
+                back. It may be async.
             budgets: Once model calls have used up the budget of the thread or of the tenant's day, the next one waits
                 for a person. Each model call then makes a round trip, and so starts the run's saga.
+            may_end_early: The nodes whose early end leaves no work undone, such as one that writes a title, or a
+                middleware that ends a finished agent. A node in a subgraph has a path: ``tools/research/*``.
 
         Returns:
             A graph of the same class.
@@ -180,6 +186,7 @@ class Countermand:
             on_fork,
             check,
             None if budgets == ModelBudgets() else budgets,
+            may_end_early,
         )
         return wrap(graph, Wrapping(self, self._begin, options, on_rollback))
 

@@ -27,7 +27,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.memo import Position
+from countermand.agents.calls.positions import Position
 from countermand.agents.calls.recorder import RecordedRuns, Recorder, ToolCall, for_recording, results_of
 from countermand.agents.calls.step import running_tool
 from countermand.agents.turn.workflow import GraphTurn

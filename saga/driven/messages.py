@@ -28,10 +28,6 @@ _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 _DATA = [field for field in fields(Tool) if field.repr and field.init and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
-CALLER_LEFT = "not run, because its caller stopped waiting"
-INTERRUPTED = "it interrupted the run before its effect"
-"""The refusals of calls that have not reached their provider, and are made again when their run is resumed."""
-
 UNDECLARED = "undeclared"
 """The key of a note that the saga reads: the names of the tools that its client has run outside it."""
 
@@ -165,6 +161,7 @@ class CallRequest(WithDecisions):
     Attributes:
         id: Unique in the transaction: a request that is sent again gets the first reply, without a second effect.
         approved: The answer of the client's user, if the client has asked. It does not count under ``four_eyes``.
+        question: The id of the approval that it answers. A grant counts only for that one.
         details: ``CallDetails``, without their defaults.
     """
 
@@ -172,6 +169,7 @@ class CallRequest(WithDecisions):
     tool: str
     args: JsonObject
     approved: bool | None = None
+    question: str = Field(default="", exclude_if=not_)
     details: JsonObject = Field(default={})
     notes: Notes = Notes()
     client: ClientNumber = 0
@@ -183,6 +181,7 @@ class EndRequest(WithDecisions):
     commit: bool
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
+    advice: str = Field(default="", exclude_if=not_)
     client: ClientNumber = 0
     answer: JsonObject = Field(default={}, exclude_if=not_)
 

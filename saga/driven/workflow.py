@@ -10,8 +10,6 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.driven.messages import (
-    CALLER_LEFT,
-    INTERRUPTED,
     UNDECLARED,
     AnyObject,
     CallDetails,
@@ -100,6 +98,9 @@ class ApplicationSaga:
         self._alone: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
+        # By a call's identity: the id of its last approval with the call as that has shown it, and its rejection.
+        self._shown: dict[str, tuple[str, Call]] = {}
+        self._rejections: dict[str, Consent] = {}
         self._paused = self._awaits_message = self._is_closed = False
         self._unanswered: dict[str, _Unanswered] = {}
 
@@ -119,7 +120,7 @@ class ApplicationSaga:
                     raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=self._gone))
                 if not self._end.commit:
                     reason = self._end.reason or "the client rolled it back"
-                    raise SagaFailed(Cause(kind=self._end.kind, message=reason))
+                    raise SagaFailed(Cause(kind=self._end.kind, message=reason, advice=self._end.advice))
                 self._saga.note_answer(self._end.answer)
         self._is_closed = True
         await uninterrupted(answering)
@@ -397,9 +398,8 @@ class ApplicationSaga:
         step = self._identities.get(identity)
         if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
             return ""
-        message = step.failure.message
-        was_tried = step.attempts is not None and CALLER_LEFT not in message and INTERRUPTED not in message
-        return message if was_tried or request.approved is False else ""
+        was_tried = step.attempts is not None and not step.not_called
+        return step.failure.message if was_tried or request.approved is False else ""
 
     @asynccontextmanager
     async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:
@@ -523,8 +523,11 @@ class ApplicationSaga:
         """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
         self._check_sender(request)
         rule = self._guard.judge(call)
-        rule = (None if call.repeated else ask) or rule or ("user" if request.approved is False else None)
+        is_rejected = request.approved is False or details.identity in self._rejections
+        rule = (None if call.repeated else ask) or rule or ("user" if is_rejected else None)
         consent = self._consent(request, details, call)
+        if consent is not None and consent.answer == "refused":
+            self._rejections[details.identity] = consent
         # Without a known user, the guard refuses a call that needs four eyes.
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
             if details.identity not in self._questions:
@@ -539,6 +542,8 @@ class ApplicationSaga:
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:
         """Return the answer to a call's approval, if any. A grant covers only the arguments and price it showed."""
+        if rejection := self._rejections.get(details.identity):
+            return rejection
         if request.approved is False:
             return Consent("refused", by="user", reason=details.reason)
         if question := self._questions.get(details.identity):
@@ -548,9 +553,16 @@ class ApplicationSaga:
                 return answer.result().consent
             if not unchanged:
                 del self._questions[details.identity]
-                if call.args == asked.args:
-                    return None
-        return Consent("granted", by="user") if request.approved and not self._start.policy.four_eyes else None
+        return Consent("granted", by="user") if self._is_granted_by_user(request, details.identity, call) else None
+
+    def _is_granted_by_user(self, request: CallRequest, identity: str, call: Call) -> bool:
+        """Whether the client's user has granted the last approval of a call, and has seen the call as it is now."""
+        if not request.approved or self._start.policy.four_eyes or identity not in self._shown:
+            return False
+        approval_id, shown = self._shown[identity]
+        is_edited = call.args != shown.args
+        is_unchanged = replace(call, tool=shown.tool) == shown
+        return request.question == approval_id and (is_edited or is_unchanged)
 
     def _ask(self, identity: str, call: Call, rule: str) -> None:
         self._asked += 1
@@ -572,6 +584,7 @@ class ApplicationSaga:
             requester=principal.user if policy.four_eyes else None,
             stopped=lambda: self._is_over() or approval_id not in self._questions.get(identity, ()),
         )
+        self._shown[identity] = (approval_id, call)
         self._questions[identity] = (approval_id, call, asyncio.create_task(answer))
 
 

@@ -16,6 +16,7 @@ from countermand.saga.execution.activity_calls import LateAttempts
 from countermand.saga.execution.evidence import check_environment, undo_on_evidence, verified_undo
 from countermand.saga.history.runs import read_closed, read_left_out
 from countermand.saga.model.activity_inputs import (
+    NOT_CALLED,
     REFUSED,
     UNAVAILABLE,
     CallFailure,
@@ -30,7 +31,14 @@ from countermand.saga.model.activity_inputs import (
     price_name,
     probe_name,
 )
-from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
+    NotCalled,
+    PartlyDone,
+    PresumedRefusal,
+    ToolRefused,
+    ToolUnavailable,
+)
 from countermand.saga.model.ids import execution_of
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import StillPending
@@ -356,7 +364,8 @@ async def _tool_errors() -> AsyncGenerator[None]:
         yield
     except ToolRefused as error:
         message = truncated(well_formed(str(error)), _ERROR_BYTES)
-        raise ApplicationError(message, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
+        details = [NOT_CALLED] if isinstance(error, NotCalled) else []
+        raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
     except ToolUnavailable as error:
         _log_if_shortened(error)
         raise ApplicationError(

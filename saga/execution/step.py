@@ -118,6 +118,7 @@ class Step:
 
     Attributes:
         locking: The step waits for its locks, so nothing was sent yet.
+        not_called: It was refused before it reached its provider, and is made again when its run is resumed.
         stopped: The rollback has stopped the call, and undoes it next.
         withdrawn: Its client has stopped this call alone.
         healing: The schedule of its undo's background retries, while they go on.
@@ -154,6 +155,7 @@ class Step:
     undo_error: str = ""
     healing: Healing | None = None
     locking: bool = False
+    not_called: bool = False
     stopped: bool = False
     withdrawn: bool = False
     failed_undo: datetime | None = None

@@ -15,7 +15,7 @@ from countermand.saga.execution.resets import first_reached_after_reset, reset_c
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import claim_or_repeat
 from countermand.saga.execution.undo import await_undo, check_again, undo_step
-from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepOutput
+from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, UNAVAILABLE, StepOutput
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.locks import MAX_LOCKS
@@ -213,6 +213,7 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
     reason = error.cause
     if isinstance(reason, ApplicationError) and reason.type == REFUSED:
         step.fail(Outcome.REFUSED, CauseKind.REFUSED, reason.message)
+        step.not_called = NOT_CALLED in reason.details
         return
     if (
         isinstance(reason, ActivityTimeout)

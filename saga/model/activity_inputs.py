@@ -30,6 +30,9 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
 
+NOT_CALLED = "not_called"
+"""The detail of a ``REFUSED`` failure whose call has not reached its provider."""
+
 Evidence = Literal["returned", "verified", "doubtful"]
 """The evidence that an effect is gone. ``returned``: its undo returned. ``verified``: its probe confirms it too.
 

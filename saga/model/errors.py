@@ -61,6 +61,10 @@ class ToolBusy(ToolRefused):
         return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
 
 
+class NotCalled(ToolRefused):
+    """The call has not reached its provider, and is made again when its run is resumed."""
+
+
 class PresumedRefusal(ToolRefused):
     """An error that probably had no effect, though its tool does not declare it a refusal. An undo by key still runs.
 
@@ -190,7 +194,7 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
     """
 
     def __init__(self, report: SagaReport) -> None:
-        message = report.cause.message if report.cause else "the saga was rolled back"
+        message = report.cause.explanation if report.cause else "the saga was rolled back"
         if report.state is not SagaState.COMPENSATED:
             message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)

@@ -114,13 +114,20 @@ class Cause(Frozen):
         kind: The category, for code to act on.
         step_no: The step that failed, counted from 1; None if no step did.
         message: The explanation, for operators. It may quote an exception, in which secrets are masked.
+        advice: For the developer, the declaration with which such a run would commit.
         undeclared: The tools that a graph had run outside its saga. No state says anything about their effects.
     """
 
     kind: CauseKind
     step_no: int | None = None
     message: Text
+    advice: Text = Field(default="", exclude_if=lambda advice: not advice)
     undeclared: tuple[str, ...] = Field(default=(), exclude_if=lambda undeclared: not undeclared)
+
+    @property
+    def explanation(self) -> str:
+        """The message, followed by the advice if there is any."""
+        return f"{self.message} ({self.advice})" if self.advice else self.message
 
     @property
     def uncovered(self) -> str:
@@ -129,9 +136,10 @@ class Cause(Frozen):
         return names and f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
     def for_customer(self, saga_id: str) -> "Cause":
-        """Return the cause for a customer: a message that may quote an exception becomes a generic one."""
+        """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
         plain = _PLAIN_CAUSES.get(self.kind)
-        return self.model_copy(update={"message": f"{plain} (reference: {saga_id})"}) if plain else self
+        message = f"{plain} (reference: {saga_id})" if plain else self.message
+        return self.model_copy(update={"message": message, "advice": ""})
 
 
 class StepReport(Frozen):

@@ -11,11 +11,15 @@ from typing import cast
 
 from temporalio import workflow
 
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import Effect
 from countermand.tools.functions import Function
 
 _by_name: dict[str, dict[object, AnyTool]] = {}
+
+_with_effect: set[str] = {RUN_PLAN_SCRIPT}
+"""The names of the declared tools with an effect, listed or not."""
 
 _MODULES = sys.modules
 """Kept here, because a workflow's sandbox replaces ``sys.modules``."""
@@ -23,7 +27,7 @@ _MODULES = sys.modules
 
 def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
     """Register a tool, unless it was created for one request: its undo may hold that user's account."""
-    listed = _by_name.setdefault(tool.name, {})
+    listed = _namesakes_of(tool)
     place = (code.__module__, getattr(code, "__qualname__", ""))
     if not any(map(_holds_state, callbacks)):
         # A notebook's cell that runs again replaces its tool.
@@ -35,7 +39,7 @@ def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
 
 def add_typed(tool: AnyTool) -> None:
     """Register a tool with pydantic arguments, unless it was created for one request or in a workflow's sandbox."""
-    listed = _by_name.setdefault(tool.name, {})
+    listed = _namesakes_of(tool)
     if tool.module not in {"__main__", ""} and not workflow.unsafe.in_sandbox():
         listed[id(tool)] = tool
     elif tool.effect is Effect.READ and not listed:
@@ -58,6 +62,18 @@ def namesakes(name: str) -> list[AnyTool]:
 def names() -> set[str]:
     """The names of all tools that were declared, listed or not."""
     return set(_by_name)
+
+
+def may_have_effect(name: str) -> bool:
+    """Whether any tool that was declared with this name has an effect."""
+    return name in _with_effect
+
+
+def _namesakes_of(tool: AnyTool) -> dict[object, AnyTool]:
+    """Note that a tool was declared, and return the listed tools of its name."""
+    if tool.effect is not Effect.READ:
+        _with_effect.add(tool.name)
+    return _by_name.setdefault(tool.name, {})
 
 
 def _holds_state(function: Function) -> bool:

@@ -246,7 +246,7 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         console = stdout()
         console.print(f"{detail.id}: {detail.state or 'unknown'}{', running' if detail.running else ''}")
         if detail.cause:
-            console.print(f"cause: {detail.cause.kind}, {one_line(detail.cause.message)}")
+            console.print(f"cause: {detail.cause.kind}, {one_line(detail.cause.explanation)}")
         began = min((step.started for step in detail.steps if step.started), default=None)
         table = Table("step", "tool", "agent", "outcome", "undo", "order", "at", "seconds", "money")
         for step in detail.steps:

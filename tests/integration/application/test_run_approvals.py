@@ -13,7 +13,6 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, SagaRolledBack, ToolRefused, Trust, irreversible, read_only
-from countermand.agents.calls.langgraph_internals import VALIDATES_ANSWERS
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -40,11 +39,8 @@ def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, boo
     desk = Desk(approval="always")
     agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), on_refusal="continue")
     assert (_asked(agent.invoke(GO, THREAD)), desk.made) == ("seat", [])
-    if VALIDATES_ANSWERS:
-        with pytest.raises(ValidationError):
-            agent.invoke(Command(resume="maybe"), THREAD)
-    else:
-        assert (_asked(agent.invoke(Command(resume="maybe"), THREAD)), desk.made) == ("seat", [])
+    with pytest.raises(ValidationError):
+        agent.invoke(Command(resume="maybe"), THREAD)
 
     messages = agent.invoke(answer, THREAD)["messages"]
 

@@ -193,7 +193,7 @@ class Terminal:
             answer.print(result.text, soft_wrap=not answer.is_terminal)
             # Whoever runs a command is an operator.
             if (cause := result.saga.cause) and cause.for_customer(result.saga.id) != cause:
-                self._console.print(f"cause: {one_line(cause.message)}", style="yellow", soft_wrap=True)
+                self._console.print(f"cause: {one_line(cause.explanation)}", style="yellow", soft_wrap=True)
             self._show_residuals(result.saga)
         self._open = result.saga.id if result.open_until else None
         return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)

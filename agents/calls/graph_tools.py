@@ -1,0 +1,58 @@
+"""Which tool a name in a model's message stands for, if the call has not reached that tool in this process.
+
+The outermost graph's ``ToolNode`` says so. A subagent or a hand-written tool node does not show its tools, and two
+tools of a process may have the same name. So for those, a name has an effect if any tool of that name has one. This is
+a guess, and it can only stop a run.
+"""
+
+from collections.abc import Mapping
+
+from langchain_core.tools import BaseTool
+from langgraph.prebuilt import ToolNode
+
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect
+from countermand.tools.langchain import catalog
+from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
+
+
+class GraphTools:
+    """The tools of the outermost graph that a transaction runs."""
+
+    def __init__(self) -> None:
+        self._own: Mapping[str, BaseTool] = {}
+
+    def use(self, graph: Graph) -> None:
+        """Take the tools of a graph that begins to run."""
+        own: dict[str, BaseTool] = {}
+        for node in graph.nodes.values():
+            if isinstance(node.bound, ToolNode):
+                own |= node.bound.tools_by_name
+        self._own = own
+
+    def is_known(self, name: str) -> bool:
+        """Whether a name is that of a tool. A structured response, or a tool of the client's, is none."""
+        return name in self._own or name in catalog.names()
+
+    def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
+        """Whether the tool with a name is declared, or is one of Countermand's own."""
+        if name in self._own and not in_subgraph:
+            return DECLARED in (self._own[name].metadata or {})
+        return name in catalog.names()
+
+    def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
+        """The declared tools that a name may stand for."""
+        if name in self._own and not in_subgraph:
+            tool = self._own[name]
+            return [tool.definition.tool] if isinstance(tool, SagaTool) else []
+        return catalog.namesakes(name)
+
+    def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
+        """Whether a call with this name may be one of a declared tool with an effect."""
+        if name in self._own and not in_subgraph:
+            tool = self._own[name]
+            if not isinstance(tool, SagaTool):
+                return False
+            return tool.definition.tool.effect is not Effect.READ or bool(tool.definition.script_tools)
+        return catalog.may_have_effect(name)

@@ -1,0 +1,160 @@
+"""What a run has begun and was not seen to finish. A saga commits only if there is nothing of the kind.
+
+A graph that returns without an error has not necessarily done its work::
+
+    model: book(flight)    tools: booked    model: "Next I will book the ho"    END
+
+LangGraph sees an answer without calls, and ends the run. Here the node that gave the cut-off answer has a ``Stop``,
+which keeps the flight from being committed alone. The stop is removed if the same node runs again.
+
+A task that has paused the run is unfinished too, until it runs again. After a release that renames its node, LangGraph
+would resume the run, find nothing to do, and end it.
+
+Both are kept in the saga's notes, since a pause or a crash may come before the run's end.
+"""
+
+import threading
+from typing import NamedTuple
+
+from pydantic import JsonValue
+
+from countermand.agents.calls.positions import CALLED, Position, are_parallel, first_difference, is_within
+from countermand.saga.model.types import Frozen, JsonObject
+
+
+class Agent(NamedTuple):
+    """A node that calls a model, or a middleware that can end an agent.
+
+    Attributes:
+        path: The names of the nodes and tools that lead to it, as in ``tools/research/model``.
+        name: The name that ``create_agent`` was given. One tool may run several agents.
+    """
+
+    path: str
+    name: str = ""
+
+
+class Stop(Frozen):
+    """An agent's work has ended early.
+
+    Attributes:
+        agent: The node at which it has ended.
+        position: That node's task.
+        reason: What has happened, as part of a sentence.
+        may_be_retried: Whether other code is expected to go on with the work. That code has got an error, or calls
+            to answer; or it has to repeat the agent's effects, which shows that it is a retry.
+    """
+
+    agent: Agent
+    position: Position
+    reason: str
+    may_be_retried: bool = False
+
+    def is_continued_by(self, agent: Agent, position: Position) -> bool:
+        """Whether a task takes up the work that has stopped, and is not other work of an agent with the same name."""
+        if agent != self.agent:
+            return False
+        apart = first_difference(position, self.position)
+        if apart is None:
+            return True
+        own, stopped = apart
+        if own.graph != stopped.graph or own.graph == CALLED:
+            # One node or block runs both. The second may be a retry, or another agent with nodes of the same names.
+            return self.may_be_retried
+        return not are_parallel(position, self.position)
+
+
+class _Note(Frozen):
+    stops: tuple[Stop, ...] = ()
+    midway: tuple[Agent, ...] = ()
+    waiting: dict[str, str] = {}  # noqa: RUF012 - pydantic copies it
+
+
+class Unfinished:
+    """The stopped agents and the waiting tasks of one transaction. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.stops: tuple[Stop, ...] = ()
+        self._midway: set[Agent] = set()
+        self._waiting: dict[str, str] = {}
+        self._lock = threading.Lock()
+
+    def dump(self) -> JsonObject:
+        """Its state as a note; empty if nothing is unfinished."""
+        with self._lock:
+            note = _Note(stops=self.stops, midway=tuple(sorted(self._midway)), waiting=self._waiting)
+            return note.model_dump(mode="json", exclude_defaults=True)
+
+    def load(self, dumped: JsonValue) -> None:
+        """Restore the state that ``dump`` has returned."""
+        note = _Note.model_validate(dumped)
+        with self._lock:
+            self.stops = note.stops
+            self._midway = set(note.midway)
+            self._waiting = dict(note.waiting)
+
+    def stop(self, stop: Stop) -> None:
+        """Record that an agent has ended early."""
+        with self._lock:
+            self.stops = (*self.stops, stop)
+
+    def take_up(self, agent: Agent, position: Position) -> None:
+        """Record that an agent works again, at this position."""
+        with self._lock:
+            self.stops = tuple(stop for stop in self.stops if not stop.is_continued_by(agent, position))
+
+    def has_stop_within(self, parent: Position, graph: str) -> bool:
+        """Whether an agent has stopped in the graph with this name that the task at ``parent`` runs."""
+        return any(is_within(stop.position, parent, graph) for stop in self.stops)
+
+    def allow_retry(self, parent: Position, graph: str) -> None:
+        """Let another run of a graph continue the agents that have stopped within it."""
+        with self._lock:
+            self.stops = tuple(
+                stop.model_copy(update={"may_be_retried": True}) if is_within(stop.position, parent, graph) else stop
+                for stop in self.stops
+            )
+
+    def set_midway(self, agent: Agent, *, midway: bool) -> None:
+        """Record whether an agent's last answer has called tools, so that its model has yet to read their results."""
+        with self._lock:
+            if midway:
+                self._midway.add(agent)
+            else:
+                self._midway.discard(agent)
+
+    def is_midway(self, agent: Agent) -> bool:
+        """Whether an agent's last answer has called tools."""
+        return agent in self._midway
+
+    @property
+    def waiting(self) -> list[str]:
+        """The paths of the nodes that have paused the run, and have not run since."""
+        with self._lock:
+            return [*self._waiting.values()]
+
+    def task_paused(self, position: Position, path: str) -> None:
+        """Record that a task has paused the run."""
+        with self._lock:
+            self._waiting[_without_steps(position)] = path
+
+    def graph_paused(self, parent: Position, graph: str, path: str) -> None:
+        """Record that a subgraph has stopped at a breakpoint before one of its tasks. No event says which one."""
+        with self._lock:
+            self._waiting[_without_steps(parent) + graph] = path
+
+    def task_started(self, position: Position) -> None:
+        """Record that a task runs. If it has paused the run, or its graph has, that no longer waits."""
+        with self._lock:
+            self._waiting.pop(_without_steps(position), None)
+            self._waiting.pop(_without_steps(position[:-1]) + position[-1].graph, None)
+
+    def dismiss_waiting(self, run: str) -> None:
+        """Record that the application has chosen what a run does next, in place of the tasks that have paused it."""
+        with self._lock:
+            self._waiting = {task: path for task, path in self._waiting.items() if not task.startswith(f"{run}/")}
+
+
+def _without_steps(position: Position) -> str:
+    """Identify a task across a pause. An update or a fork may renumber the supersteps meanwhile."""
+    return "".join(f"{level.graph}/{level.path}/" for level in position)

@@ -1,0 +1,256 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Sees whether each agent of a run has finished, and whether each call that a model asked for was made.
+
+An agent is any node that calls a chat model, whatever its name is. It has finished if its model's last answer ended
+normally, and the graph has acted on that answer. These agents have not, although their graphs return without an error::
+
+    model: book(flight)    tools: booked    model: "Next I will book the ho"         (the answer is cut off)
+    model: book(flight)    tools: booked    middleware: {"jump_to": "end"}           (a limit or a guardrail)
+    model: book(flight)    tools: booked    node: "Sorry, no budget is left."        (the model is not asked again)
+    model: book(flight)    tools: booked    model: book(hotel)    router: END        (the last call is never made)
+
+A tool with ``return_direct``, a structured response and a handoff are normal ends: the model has chosen them.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import takewhile
+from typing import Any, cast
+
+from langchain_core.messages import AIMessage, ToolCall, ToolMessage
+from langgraph.types import Command
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.calls.positions import Level, Position
+from countermand.agents.calls.step import without_defaults
+from countermand.agents.calls.transaction import Transaction
+from countermand.agents.calls.unfinished import Agent, Stop
+from countermand.agents.models.answers import why_incomplete
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject
+
+
+@dataclass
+class GraphRun:
+    """One run of the outermost graph or of a subgraph.
+
+    Attributes:
+        parent: The position of the task that runs it.
+        name: Its name in positions; the same when it is run again.
+        path: The names of the nodes and tools that lead to it.
+        resumable: Whether its tasks can be interrupted.
+        interrupted: Whether a task has asked a question, or a breakpoint was reached.
+        stopped: Whether it has ended at that interrupt.
+        last_answer: The last answer that a model has given in it.
+        messages: Those of its state, as its last task has got them.
+        step: Its current superstep.
+        may_continue: Whether its refusals are left to its agent.
+    """
+
+    parent: Position
+    name: str
+    path: tuple[str, ...] = ()
+    resumable: bool = False
+    interrupted: bool = False
+    stopped: bool = False
+    last_answer: AIMessage | None = None
+    messages: Sequence[object] = ()
+    step: int = 0
+    may_continue: bool = False
+
+
+@dataclass(frozen=True)
+class Speaker:
+    """An agent in one of its tasks. ``answers`` are those that its model has given in that task."""
+
+    agent: Agent
+    position: Position
+    graph: GraphRun
+    answers: list[AIMessage] = field(default_factory=list[AIMessage])
+
+
+@dataclass(frozen=True)
+class _OpenCall:
+    """A call that a model has asked for. ``speaker`` is None if only a graph's state has shown the call."""
+
+    call: ToolCall
+    graph: GraphRun
+    speaker: Speaker | None = None
+
+
+_CallKey = tuple[str, str | None]
+"""A call's tool and id. Two agents may use the same id."""
+
+
+class Endings:
+    """Tells the memo of the agents that stop early, and of the calls that never reach their tools.
+
+    Attributes:
+        continues: Whether the run continues from a checkpoint, and not from new input.
+    """
+
+    def __init__(self, transaction: Transaction, may_end_early: Collection[str]) -> None:
+        self.continues = False
+        self._transaction = transaction
+        self._memo = transaction.memo
+        self._tools = transaction.graph_tools
+        self._may_end_early = may_end_early
+        self._open: dict[_CallKey, _OpenCall] = {}
+        self._closed: set[_CallKey] = set()
+        self._tools_run: set[str] = set()
+
+    def model_answered(self, speaker: Speaker, answer: AIMessage) -> None:
+        """Note an answer, which takes the place of its agent's earlier ones."""
+        speaker.answers.append(answer)
+        speaker.graph.last_answer = answer
+        self._memo.unfinished.take_up(speaker.agent, speaker.position)
+        # A structured response is a call too, but of no tool.
+        calls_tools = any(self._is_tool(call["name"]) for call in answer.tool_calls)
+        self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
+        for key, earlier in self._open.copy().items():
+            if earlier.speaker and earlier.speaker.agent == speaker.agent and not self._has_effect(earlier):
+                self._close(key)
+        for call in answer.tool_calls:
+            self._open[call["name"], call["id"]] = _OpenCall(call, speaker.graph, speaker)
+        if reason := why_incomplete(answer):
+            self._stop(speaker, reason, may_be_retried=bool(answer.tool_calls))
+
+    def model_failed(self, speaker: Speaker, error: BaseException) -> None:
+        """Note a failed model call. A middleware or the node may make an answer of the error."""
+        self._memo.unfinished.take_up(speaker.agent, speaker.position)
+        self._stop(speaker, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
+
+    def node_returned(self, speaker: Speaker, output: object) -> None:
+        """Note what a node has returned."""
+        for update in _updates_in(output):
+            if reason := self._why_early(speaker, update):
+                self._stop(speaker, reason)
+
+    def tool_started(self, name: str) -> None:
+        """Note that a tool runs. The memo knows better which calls of a tool with an effect were made."""
+        self._tools_run.add(name)
+        for key, waiting in self._open.copy().items():
+            if waiting.call["name"] == name and not self._has_effect(waiting):
+                self._close(key)
+
+    def tool_answered(self, name: str, call_id: str) -> None:
+        """Note that a tool has returned the answer to a call."""
+        self._close((name, call_id))
+
+    def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
+        """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
+
+        A limit, a reviewer or the application may answer in its place.
+
+        Args:
+            messages: A state's or a prompt's. Only the model's last calls and their answers are read.
+            graph: The graph that has them.
+            step: The superstep that has got them.
+        """
+        answers = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(messages))]
+        asking = messages[-len(answers) - 1] if len(messages) > len(answers) else None
+        if not isinstance(asking, AIMessage):
+            return
+        by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
+        for call in asking.tool_calls:
+            key = (call["name"], call["id"])
+            answer = by_id.get(call["id"] or "")
+            if answer is None:
+                self._open.setdefault(key, _OpenCall(call, graph))
+                continue
+            # The answers that new input brings along are those of earlier sagas.
+            is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
+            if is_of_this_saga and self._has_effect(_OpenCall(call, graph)):
+                self._refuse(call, graph, step - 1, f"{answer.text:.200}")
+            self._close(key)
+
+    def graph_ended(self, graph: GraphRun, *, failed: bool) -> None:
+        """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""
+        unfinished = self._memo.unfinished
+        if not (failed or unfinished.has_stop_within(graph.parent, graph.name)):
+            return
+        self._memo.set_failed(graph.parent, graph.name, failed=True)
+        if failed or self._memo.has_effects_within(graph.parent, graph.name):
+            unfinished.allow_retry(graph.parent, graph.name)
+
+    def run_ended(self) -> None:
+        """Account for the calls that are still open. Until now, another node or an outer graph could make them."""
+        for left in self._open.copy().values():
+            name = left.call["name"]
+            if not self._has_effect(left):
+                if left.speaker is not None and self._is_tool(name):
+                    self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
+            elif not self._memo.has_succeeded(name, self._arguments(left.call, left.graph)):
+                self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
+
+    def _why_early(self, speaker: Speaker, update: Mapping[str, object]) -> str:
+        """Return why a node's update ends its agent early, or an empty string if it does not."""
+        models_last = speaker.graph.last_answer
+        is_done = models_last is not None and not models_last.tool_calls
+        if update.get("jump_to") == "end" and not is_done:
+            return f"{speaker.agent.path} ended the agent before it was done"
+        said = _last_answer_in(update)
+        if said is None or said.tool_calls:
+            return ""
+        if models_last is not None and models_last.tool_calls and said.id == models_last.id:
+            # As ``create_react_agent`` does at its recursion limit.
+            return "the agent dropped its model's last calls"
+        if not speaker.answers and self._memo.unfinished.is_midway(speaker.agent):
+            return "the agent answered without its model, which has not seen the results of its calls"
+        if said in speaker.answers[:-1]:
+            # A later model call of the node, such as a guardrail's, has not replaced this answer.
+            return why_incomplete(said)
+        return ""
+
+    def _stop(self, speaker: Speaker, reason: str, *, may_be_retried: bool = False) -> None:
+        if any(fnmatchcase(speaker.agent.path, declared) for declared in self._may_end_early):
+            return
+        stop = Stop(agent=speaker.agent, position=speaker.position, reason=reason, may_be_retried=may_be_retried)
+        self._memo.unfinished.stop(stop)
+
+    def _refuse(self, call: ToolCall, graph: GraphRun, step: int, why: str) -> None:
+        self._memo.add_blocked(
+            (*graph.parent, Level(graph.name, step, "blocked")),
+            call["name"],
+            self._arguments(call, graph),
+            call_id=call["id"] or "",
+            refusal=masked(f"{call['name']}: {why}"),
+            excused=graph.may_continue,
+        )
+
+    def _close(self, key: _CallKey) -> None:
+        self._open.pop(key, None)
+        self._closed.add(key)
+
+    def _arguments(self, call: ToolCall, graph: GraphRun) -> JsonObject:
+        args: JsonObject = to_jsonable_python(call["args"], fallback=str)
+        declared = self._tools.declarations(call["name"], in_subgraph=bool(graph.parent))
+        return without_defaults(declared[0], args) if len(declared) == 1 else args
+
+    def _has_effect(self, left: _OpenCall) -> bool:
+        return self._tools.has_effect(left.call["name"], in_subgraph=bool(left.graph.parent))
+
+    def _is_tool(self, name: str) -> bool:
+        return name in self._tools_run or self._tools.is_known(name)
+
+
+def _updates_in(output: object) -> Iterator[Mapping[str, object]]:
+    """The state updates in what a node has returned: a dict, a ``Command``, or a list of these."""
+    match output:
+        case Command(update=update):
+            yield from _updates_in(update)
+        case Mapping():
+            yield output
+        case list() | tuple():
+            for part in output:
+                yield from _updates_in(part)
+        case _:
+            pass
+
+
+def _last_answer_in(update: Mapping[str, Any]) -> AIMessage | None:
+    messages = update.get("messages")
+    last = messages[-1] if isinstance(messages, list) and messages else messages
+    return last if isinstance(last, AIMessage) else None

@@ -1,0 +1,179 @@
+"""Lets a call run only once, and only with the arguments that its model has finished writing.
+
+LangChain completes the arguments of a stream that breaks off: ``{"cents": 12`` becomes a valid call for 12 cents,
+although the model was writing 12500. A gateway may even add a normal finish reason. So the text of the arguments is
+read again, strictly. If it is no JSON object, or the provider says that the answer is cut off, every call of that
+answer loses its arguments, and a ``ToolNode`` asks the model to make the calls again.
+
+A broken stream may also deliver one call twice. Calls with the same id are one call.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from itertools import combinations
+from typing import Any, NoReturn, cast
+
+from langchain_core.messages import AIMessage, AIMessageChunk, ToolCall
+from pydantic_core import PydanticCustomError, ValidationError
+
+from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.transaction import logger
+from countermand.agents.models.answers import FINISH_DESCRIPTIONS, FINISH_REASONS, Finish, finish_of
+from countermand.tools.langchain.saga_tool import current_scope
+
+_CUT_OFF = "countermand_cut_off"
+"""The only argument that is left to a call that must not run. A checkpoint keeps it, for any later process."""
+
+_AGAIN = "this call may be incomplete, and was not run: make it again"
+_SAME_ID = "different calls of the model's answer had the same id"
+
+
+class MalformedCalls:
+    """Corrects the answers of one run's models, and stops the calls that were taken from them before that.
+
+    Code that reads a model's stream itself has its own copy of the answer, which no correction reaches.
+    """
+
+    def __init__(self, scope: CallScope) -> None:
+        self._scope = scope
+        self._tools = scope.transaction.graph_tools
+        self._incomplete: list[ToolCall] = []
+        self._doubled: set[str] = set()
+        self._made_once: set[str] = set()
+
+    def correct(
+        self, answer: AIMessage, chunks: Sequence[AIMessageChunk], *, reason_expected: bool
+    ) -> list[tuple[str, object]]:
+        """Change an answer so that only its complete calls can run, each of them once.
+
+        Args:
+            answer: As the provider's client has returned it.
+            chunks: Those of its stream that have parts of calls.
+            reason_expected: Whether an answer without a finish reason has broken off.
+
+        Returns:
+            The tool and the former arguments of each call that must not run.
+        """
+        self._forget(answer.tool_calls)
+        finish = finish_of(answer, reason_expected=reason_expected)
+        if not finish.is_partial and not all(map(_is_complete, _guessed_texts(answer, chunks))):
+            finish = Finish.BROKEN_OFF
+        if finish.is_partial:
+            if not finish_of(answer, reason_expected=False).is_partial:
+                answer.response_metadata["finish_reason"] = FINISH_REASONS[finish]
+            return self._disarm(answer, FINISH_DESCRIPTIONS[finish])
+        self._drop_copies(answer)
+        ids = [call["id"] for call in answer.tool_calls if call["id"]]
+        if len(set(ids)) < len(ids):
+            # Nothing says which of them the model meant, and dropping one would hide it.
+            return self._disarm(answer, _SAME_ID)
+        self._warn_of_equal_calls(answer.tool_calls)
+        return []
+
+    def stream_failed(self, chunks: Sequence[AIMessageChunk]) -> None:
+        """Stop the calls of a stream that has raised an error, in case its reader goes on with what it has got."""
+        if chunks:
+            self._incomplete += _merged(chunks).tool_calls
+
+    def check_call(self, name: str, args: Mapping[str, object], call_id: str | None) -> None:
+        """Raise ``ValidationError``, which a ``ToolNode`` gives to the model, if a call must not run."""
+        if _CUT_OFF in args or any(_is_same(call, name, args, call_id) for call in self._incomplete):
+            self._note_invalid(name, call_id)
+            _reject(name, _AGAIN)
+        if call_id in self._made_once:
+            _reject(name, "this call is a copy of another with the same id, and was not run")
+        if call_id in self._doubled:
+            self._made_once.add(call_id)
+
+    def _forget(self, made_again: Sequence[ToolCall]) -> None:
+        """Let calls run that a later answer has made again. A model may reuse the id, or arrive at the same values."""
+        for again in made_again:
+            self._incomplete = [
+                call
+                for call in self._incomplete
+                if call["id"] != again["id"] and (call["name"], call["args"]) != (again["name"], again["args"])
+            ]
+            self._doubled.discard(again["id"] or "")
+            self._made_once.discard(again["id"] or "")
+
+    def _disarm(self, answer: AIMessage, why: str) -> list[tuple[str, object]]:
+        """Remove the arguments of an answer's calls. Of those with one id, the first remains."""
+        self._incomplete += answer.tool_calls
+        answerable = [call for call in answer.invalid_tool_calls if call["id"] and call["name"]]
+        calls = [*answer.tool_calls, *answerable]
+        answer.invalid_tool_calls = []
+        answer.tool_calls = []
+        for call in calls:
+            name = str(call["name"])
+            if call["id"] and any(kept["id"] == call["id"] for kept in answer.tool_calls):
+                self._note_invalid(name, call["id"])
+            else:
+                answer.tool_calls.append(ToolCall(name=name, args={_CUT_OFF: why}, id=call["id"], type="tool_call"))
+        return [(str(call["name"]), call["args"]) for call in calls]
+
+    def _drop_copies(self, answer: AIMessage) -> None:
+        kept: list[ToolCall] = []
+        for call in answer.tool_calls:
+            if not (call["id"] and call in kept):
+                kept.append(call)
+            elif isinstance(answer, AIMessageChunk):
+                # Only code that reads the stream itself gets its answer in this form.
+                self._doubled.add(call["id"])
+        answer.tool_calls = kept
+
+    def _warn_of_equal_calls(self, calls: Sequence[ToolCall]) -> None:
+        with_effect = [call for call in calls if self._tools.has_effect(call["name"], in_subgraph=True)]
+        pairs = combinations(with_effect, 2)
+        for name in {
+            one["name"] for one, other in pairs if (one["name"], one["args"]) == (other["name"], other["args"])
+        }:
+            if not any(tool.once_per for tool in self._tools.declarations(name, in_subgraph=False)):
+                logger.warning(
+                    "a model has asked for %s twice with the same arguments, and both calls are made: if such calls "
+                    "are one action, declare once_per= for the tool",
+                    name,
+                )
+
+    def _note_invalid(self, name: str, call_id: str | None) -> None:
+        if self._tools.has_effect(name, in_subgraph=True):
+            (current_scope() or self._scope).note_invalid(name, call_id)
+
+
+def _is_same(call: ToolCall, name: str, args: Mapping[str, object], call_id: str | None) -> bool:
+    """Whether a tool's call is this one of a model. A hand-written tool node passes on no id."""
+    if call["name"] != name:
+        return False
+    return call["id"] == call_id if call_id else call["args"] == args
+
+
+def _merged(chunks: Sequence[AIMessageChunk]) -> AIMessageChunk:
+    first, *rest = chunks
+    return first + rest
+
+
+def _guessed_texts(answer: AIMessage, chunks: Sequence[AIMessageChunk]) -> list[str]:
+    """The arguments of an answer's valid calls as their provider has sent them, where its client shows that."""
+    sent = [(chunk["id"], chunk["args"]) for chunk in _merged(chunks).tool_call_chunks] if chunks else []
+    for raw in cast("list[Any]", answer.additional_kwargs.get("tool_calls") or []):
+        match raw:
+            case {"id": call_id, "function": {"arguments": str(text)}}:
+                sent.append((call_id, text))
+            case _:
+                pass
+    invalid = {call["id"] for call in answer.invalid_tool_calls} - {call["id"] for call in answer.tool_calls}
+    # A call without arguments may have no text at all.
+    return [text for call_id, text in sent if text and call_id not in invalid]
+
+
+def _is_complete(text: str) -> bool:
+    try:
+        # Models write line breaks into strings, and LangChain accepts that.
+        json.loads(text, strict=False)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _reject(name: str, why: str) -> NoReturn:
+    problem = PydanticCustomError("cut_off", "{why}", {"why": why})
+    raise ValidationError.from_exception_data(name, [{"type": problem, "loc": (_CUT_OFF,), "input": None}])
