@@ -11,15 +11,7 @@ from typing import Any, Literal, cast, get_args
 
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime, RootModel
 
-from countermand.saga.model.errors import (
-    AtLeastPartlyDone,
-    PartlyDone,
-    PresumedRefusal,
-    ToolDeclarationError,
-    ToolError,
-    ToolRefused,
-    ToolUnavailable,
-)
+from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.locks import FIELD
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
@@ -37,19 +29,9 @@ from countermand.saga.model.types import (
     Undone,
 )
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
+from countermand.tools.errors import ErrorRules, Refusals
 from countermand.tools.functions import Callback, Function
-from countermand.tools.results import (
-    Refusals,
-    Results,
-    failure_in,
-    finished,
-    held_result,
-    is_busy,
-    is_from_mcp,
-    is_refusal,
-    is_settled,
-    retry_after,
-)
+from countermand.tools.results import Results, failure_in, finished, held_result
 
 _LINKS = frozenset({"url", "urls", "uri"})
 
@@ -216,7 +198,7 @@ def _with_owns(tool: Tool[ArgsT, ResultT], callbacks: dict[str, Callback]) -> To
 class Declaration:
     """The arguments of a decorator; see ``compensable``.
 
-    ``presumed``: its ``refusals`` are only the default. ``module``: where the tool's code is defined.
+    ``forwards``: the tool only passes its calls on to a server, as an MCP tool does.
     """
 
     effect: Effect
@@ -230,22 +212,27 @@ class Declaration:
     alternatives: Collection[str] | None = None
     refused_if: Callable[[Any], object] | None = None
     record: Callable[[Any], object] | None = None
-    presumed: bool = False
-    module: str = ""
+    forwards: bool = False
 
-    def tool_error(self, error: BaseException, results: Results, content: object = None) -> ToolError:
-        """Convert an exception of the tool's code to a ``ToolError``. ``content`` is its error message's, if any."""
-        if isinstance(error, PartlyDone):
-            kind = PartlyDone if is_settled(error) else AtLeastPartlyDone
-            return kind(str(error), result=None if error.result is None else results.record(error.result))
-        if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error, self.refusals):
-            return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
-        if is_refusal(error, self.refusals or ()):
-            if isinstance(error, ToolRefused) or not self.presumed or self.effect is Effect.READ:
-                return ToolRefused(str(error))
-            if not is_from_mcp(error, self.module, content):
-                return PresumedRefusal(str(error))
-        return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after(error))
+    def error_rules(self, already_handled: BaseException | None = None) -> ErrorRules:
+        """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
+        return ErrorRules(
+            refusals=self.refusals,
+            guarantees=self.guarantees or Guarantees(),
+            is_read=self.effect is Effect.READ,
+            has_probe=self.probe is not None,
+            forwards=self.forwards,
+            already_handled=already_handled,
+        )
+
+    def tool_error(
+        self, error: BaseException, results: Results, already_handled: BaseException | None = None
+    ) -> ToolError:
+        """Convert an exception of the tool's code to the ``ToolError`` that its step records."""
+        meaning = self.error_rules(already_handled).judge(error)
+        if isinstance(meaning, PartlyDone) and meaning.result is not None:
+            meaning.result = results.record(meaning.result)
+        return meaning
 
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:

@@ -1,20 +1,23 @@
 """``@compensable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
 
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from pydantic import BaseModel
+from temporalio.exceptions import ApplicationError
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.options import Cost, Guarantees, ToolOptions
-from countermand.saga.model.pending import Pending
+from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
+from countermand.tools.errors import Refusals
 from countermand.tools.functions import Function, call_function, hints_of
-from countermand.tools.results import Refusals, Results, finished, result_type
+from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
@@ -61,14 +64,19 @@ class Decorator:
         results = Results(result)
 
         async def forward(call: StepContext, given: BaseModel) -> BaseModel:
+            already_handled = sys.exception()
             try:
                 returned = cast("BaseModel", finished(await call_function(function, call, given)))
+            except (ToolRefused, ToolUnavailable, StillPending):
+                raise
             except Exception as error:
-                meaning = declared.tool_error(error, results)
-                # The worker logs an unexpected error with its traceback.
-                if isinstance(error, ToolRefused) or isinstance(meaning, ToolUnavailable):
-                    raise
-                raise meaning from error
+                meaning = declared.tool_error(error, results, already_handled)
+                if not isinstance(meaning, ToolUnavailable):
+                    raise meaning from error
+                # The worker logs an unexpected error with its traceback, which it would not do for ``meaning``.
+                if meaning.retry_after is not None or declared.error_rules(already_handled).advice(error):
+                    raise ApplicationError(str(meaning), next_retry_delay=meaning.retry_after) from error
+                raise
             if declared.refused_if and declared.refused_if(returned):
                 raise ToolRefused(str(returned))
             return returned
@@ -110,9 +118,9 @@ def compensable(
         guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
             ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
-        refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``,
-            after which an undo by key runs all the same. An MCP tool has none by default. With ``()``, not even HTTP
-            429 counts. One that a timeout or a broken connection caused never does.
+        refusals: The errors that mean "no effect", besides ``ToolRefused``, unless they carry an HTTP status of 500 or
+            more. A ``ToolException`` is judged by its cause. One without a cause is presumed to be a refusal, except
+            with ``refusals=()`` or from an MCP tool; an undo by key runs all the same.
         interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
             graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still

@@ -6,16 +6,18 @@ it as it does a conversation. Secrets are masked first.
 
 import json
 import logging
+import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
-from typing import Any, Self, cast
+from typing import Any, cast
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import ToolException
 from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START
@@ -25,15 +27,16 @@ from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
 from countermand.agents.calls.memo import Position
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.errors import PartlyDone, ToolRefused
 from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.types import Effect, Frozen, JsonObject, StepContext
 from countermand.saga.model.values import EXACT_VALUE, map_texts, well_formed
+from countermand.tools.errors import causes, got_no_answer, status_of
 from countermand.tools.functions import hints_of
 from countermand.tools.langchain.results import AnyResults, as_json
 from countermand.tools.langchain.saga_tool import DECLARED, Invocation, code_of, is_async
-from countermand.tools.results import is_settled, result_type
+from countermand.tools.results import result_type
 
 RECORDING = "recording/"
 """Precedes a saga's id in the name of the thread that keeps its runs."""
@@ -43,17 +46,38 @@ _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status"
 
 
 class RecordedError(Frozen):
-    """An exception. ``unanswered``: a timeout, a broken connection or a server error has caused it."""
+    """An exception, with what decides its meaning, so that a replay can judge it by a changed declaration.
+
+    Attributes:
+        status: The HTTP status that it carries.
+        cause: What a ``ToolException`` or ``PartlyDone`` wraps. Its text is left out: the wrapper may hide a secret.
+        unanswered: A timeout, a broken connection or a server error is behind it.
+    """
 
     type: str
     message: str
+    status: int | None = None
+    cause: "RecordedError | None" = None
     unanswered: bool = False
 
     @classmethod
-    def of(cls, error: BaseException) -> Self:
-        """Describe an exception."""
-        name = f"{type(error).__module__}.{type(error).__qualname__}"
-        return cls(type=name, message=str(for_recording(str(error))), unanswered=not is_settled(error))
+    def of(cls, error: BaseException, already_handled: BaseException | None = None) -> "RecordedError":
+        """Describe an exception. ``already_handled`` is the one that the caller was handling, which is no cause."""
+        chain: list[BaseException] = []
+        for link in causes(error, already_handled):
+            chain.append(link)
+            if not isinstance(link, ToolException | PartlyDone):
+                break
+        recorded = None
+        for link in reversed(chain):
+            recorded = cls(
+                type=f"{type(link).__module__}.{type(link).__qualname__}",
+                message=str(for_recording(str(link))) if link is error else "",
+                status=status_of(link),
+                cause=recorded,
+                unanswered=got_no_answer(link, already_handled),
+            )
+        return cast("RecordedError", recorded)
 
 
 class ToolCall(Frozen):
@@ -164,10 +188,11 @@ class Recorder(BaseCallbackHandler):
         already.
         """
         returned: list[object] = []
+        already_handled = sys.exception()
         try:
             yield returned
         except Exception as error:
-            self._add_attempt(invocation, step, None, error)
+            self._add_attempt(invocation, step, None, error, already_handled)
             raise
         if isinstance(result := returned[0], Failed):
             self._add_attempt(invocation, step, None, ToolRefused(result.reason))
@@ -175,12 +200,18 @@ class Recorder(BaseCallbackHandler):
             self._add_attempt(invocation, step, result, None)
 
     def _add_attempt(
-        self, invocation: Invocation, step: StepContext | None, result: object, error: Exception | None
+        self,
+        invocation: Invocation,
+        step: StepContext | None,
+        result: object,
+        error: Exception | None,
+        already_handled: BaseException | None = None,
     ) -> None:
         with _never_failing():
             kept = None if error else _kept(results_of(invocation), result)
             args, inside = for_recording(invocation.chosen), self._around(invocation)
-            self._add(ToolCall(tool=invocation.tool.name, args=args, inside=inside, result=kept), step, error)
+            call = ToolCall(tool=invocation.tool.name, args=args, inside=inside, result=kept)
+            self._add(call, step, error, already_handled)
 
     def _around(self, invocation: Invocation) -> tuple[str, ...]:
         return self._within.get(invocation.run_manager and invocation.run_manager.parent_run_id, ())
@@ -264,11 +295,19 @@ class Recorder(BaseCallbackHandler):
         if run_id in self._undeclared:
             self._add(self._undeclared.pop(run_id), None, error)
 
-    def _add(self, call: ToolCall, step: StepContext | None = None, error: BaseException | None = None) -> None:
+    def _add(
+        self,
+        call: ToolCall,
+        step: StepContext | None = None,
+        error: BaseException | None = None,
+        already_handled: BaseException | None = None,
+    ) -> None:
         """Record a call. Only the last attempt of a step is kept, since a replay need not wait for retries."""
         if isinstance(error, GraphBubbleUp):
             return
-        call, calls = call.model_copy(update={"error": error and RecordedError.of(error)}), self.recorded.tool_calls
+        if error is not None:
+            call = call.model_copy(update={"error": RecordedError.of(error, already_handled)})
+        calls = self.recorded.tool_calls
         if step and (earlier := self._attempts.get(step.step_key)):
             calls.remove(earlier)
         self._attempts |= {step.step_key: call} if step else {}

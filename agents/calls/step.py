@@ -3,6 +3,7 @@
 import inspect
 import json
 import re
+import sys
 import uuid
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -57,7 +58,6 @@ from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.results import ExternalResult, as_plain
 from countermand.tools.langchain.saga_tool import Definition, Invocation, code_of, is_async, message_in, parse, text_of
-from countermand.tools.results import is_refusal
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -146,6 +146,7 @@ class StepCall:
         self._returned: list[object] = []
         self._refused: list[object] = []
         self._raised: BaseException | None = None
+        self._meaning: ToolError | None = None
 
     @contextmanager
     def entered(self) -> Generator[None]:
@@ -322,6 +323,9 @@ class StepCall:
         """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
         declared, results = self._invocation.tool.definition.declared, self._invocation.tool.definition.results
         self._returned, self._refused, self._raised = [], [], None
+        self._meaning = None
+        # A sync tool runs in its caller's thread, which may be in an ``except`` block.
+        already_handled = sys.exception()
         try:
             with bound(running_tool, (self._transaction, self._tool.name)), self._answers.for_attempt():
                 yield
@@ -340,7 +344,8 @@ class StepCall:
                 )
                 # Even if a probe finds the effect, nobody has answered the question.
                 self._transaction.fail(self._raised)
-            raise declared.tool_error(self._raised, results) from None
+            self._meaning = declared.tool_error(self._raised, results, already_handled)
+            raise self._meaning from None
 
     def _record(self, invocation: Invocation, result: object) -> BaseModel:
         if inspect.iscoroutine(result):
@@ -424,8 +429,8 @@ class StepCall:
         text, handler = text_of(refused[0]) if refused else self._reply.error, tool.handle_tool_error
         if isinstance(raised, ToolException) and not isinstance(handler, bool | None):
             text = text_of(handler(raised)) if callable(handler) else handler
-        elif raised and is_refusal(raised, tool.definition.declared.refusals or ()):
-            text = str(raised)
+        elif isinstance(self._meaning, ToolRefused):
+            text = str(self._meaning)
         text = masked_refusal(text) + self._warning()
         message = ToolMessage(text, name=tool.name, tool_call_id=call_id, status="error")
         return (message, None) if tool.response_format == "content_and_artifact" else message

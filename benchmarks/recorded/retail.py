@@ -111,7 +111,7 @@ class Desk:
         keyed = Guarantees(idempotent=True, rejects_late_calls=True)
         # Long enough for a call to wait until its process is killed.
         patient = Execution(timeout=timedelta(hours=1))
-        return compensable(undo=restore, guarantees=keyed, execution=patient, trust=trust)(tool)
+        return compensable(undo=restore, guarantees=keyed, refusals=(ValueError,), execution=patient, trust=trust)(tool)
 
     def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool
         async def call(idempotency_key: str = "", **args: object) -> str:

@@ -129,6 +129,15 @@ class RecordedAnswers(BaseCache):
 
 def error_of(recorded: RecordedError) -> Exception:
     """Rebuild a recorded error so that the same ``except`` clauses catch it. No module is imported for its class."""
+    error = _instance_of(recorded)
+    if recorded.cause is not None:
+        error.__cause__ = error_of(recorded.cause)
+    elif recorded.unanswered:
+        error.__cause__ = TimeoutError("as in the recorded run")
+    return error
+
+
+def _instance_of(recorded: RecordedError) -> Exception:
     classes: list[type[Exception]] = [Exception]
     for known in classes:
         classes += known.__subclasses__()
@@ -136,13 +145,14 @@ def error_of(recorded: RecordedError) -> Exception:
     if issubclass(found, ToolError):
         return found(recorded.message)
     # A constructor may need objects that were not recorded, such as a response.
-    members = {"__init__": Exception.__init__, "__str__": Exception.__str__, "__module__": __name__}
+    members: dict[str, object] = {"__init__": Exception.__init__, "__str__": Exception.__str__, "__module__": __name__}
+    if recorded.status is not None:
+        members["status_code"] = recorded.status
+    name = recorded.type.rpartition(".")[2]
     try:
-        error: Exception = type(recorded.type.rpartition(".")[2], (found,), members)(recorded.message)
+        return type(name, (found,), members)(recorded.message)
     except TypeError:
-        error = type(recorded.type.rpartition(".")[2], (Exception,), members)(recorded.message)
-    error.__cause__ = TimeoutError("as in the recorded run") if recorded.unanswered else None
-    return error
+        return type(name, (Exception,), members)(recorded.message)
 
 
 def application_of(graph: Graph | str, *, served: bool) -> tuple[Countermand, Graph]:

@@ -75,7 +75,7 @@ class PresumedRefusal(ToolRefused):
 class PartlyDone(ToolError):
     """The call failed after a part of its effect. That part is undone at once; then the call counts as refused.
 
-    If a timeout, a broken connection or a server error has caused it, the outcome of the rest is unknown.
+    If it has a cause that is not a refusal, the outcome of the rest is unknown.
 
     Args:
         message: Why it failed; the model reads it.

@@ -54,6 +54,8 @@ class Guarantees:
     Args:
         idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
             call is retried, and can be undone without its result.
+        single_write: The tool sends one request that writes, and its client does not repeat it by itself. HTTP 429
+            then shows that the call had no effect, so it is made again later, even without a key.
         rejects_late_calls: The provider refuses a call that arrives after its undo, so no second check is needed.
         late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
             default the timeout of an attempt. After this time, a step that was undone is checked a second time.
@@ -64,6 +66,7 @@ class Guarantees:
     """
 
     idempotent: bool = False
+    single_write: bool = False
     rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
 

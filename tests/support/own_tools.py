@@ -1,4 +1,4 @@
-"""Tools that pass on the error of another tool. The name of this module must not make them look like an adapter's."""
+"""Tools that pass on the error of another tool."""
 
 from langchain_core.tools import BaseTool, StructuredTool
 

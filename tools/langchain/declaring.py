@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -68,9 +69,8 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    declared = replace(declared, guarantees=guarantees, module=code_of(tool).__module__)
-    if declared.refusals is None:
-        declared = replace(declared, refusals=(ToolException,), presumed=True)
+    # A plain JSON schema describes code that is elsewhere: a Python function has a pydantic model.
+    declared = replace(declared, guarantees=guarantees, forwards=isinstance(schema, dict))
     if declared.effect is not Effect.READ:
         execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
         declared = replace(declared, options={"execution": execution, **declared.options})
@@ -220,10 +220,11 @@ def _forward(
                 f"the tool would convert its argument {changed[0]!r}, and its undo would get the original value: pass "
                 f"{changed[0]} as {arguments[changed[0]]!r}"
             )
+        already_handled = sys.exception()
         try:
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:
-            raise declared.tool_error(error, results) from error
+            raise declared.tool_error(error, results, already_handled) from error
         return record_result(result, given, results, declared)
 
     return forward
@@ -234,7 +235,10 @@ def record_result(
 ) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
     if (error := error_in(result)) is not None:
-        raise declared.tool_error(ToolException(error), results, getattr(message_in(result), "content", None))
+        if isinstance(getattr(message_in(result), "content", None), list):
+            # Blocks of content come from an MCP server, whose answer the tool has passed on.
+            declared = replace(declared, forwards=True)
+        raise declared.tool_error(ToolException(error), results)
     result = finished(result)
     if declared.refused_if is not None:
         if declared.refused_if(result):

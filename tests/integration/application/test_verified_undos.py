@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-import httpx2
 import pytest
 import stripe
 from langchain_core.tools import ToolException, tool
@@ -209,44 +208,6 @@ def test_the_rest_of_such_a_call_may_stay_in_doubt(sagas: Countermand, desk: Des
 
     assert (trips.booked, desk.booked) == ({}, [])
     assert [residual.status for residual in report.residuals] == [ResidualStatus.IN_DOUBT]
-
-
-class RateLimitError(httpx2.HTTPStatusError):
-    """Of an SDK, which may have sent the request before."""
-
-
-@pytest.mark.parametrize(
-    ("method", "kind", "refusals", "orders"),
-    [
-        ("POST", httpx2.HTTPStatusError, None, 1),
-        ("GET", httpx2.HTTPStatusError, None, 0),
-        ("POST", httpx2.HTTPStatusError, (), 0),
-        ("POST", RateLimitError, None, 0),
-        ("POST", RateLimitError, (RateLimitError,), 1),
-    ],
-)
-def test_only_a_call_that_is_turned_away_is_made_again(
-    sagas: Countermand, method: str, kind: type[httpx2.HTTPStatusError], refusals: Any, orders: int
-) -> None:
-    request, placed, ended = httpx2.Request(method, "https://shop.example/orders"), list[str](), None
-    errors = [
-        kind("busy", request=request, response=httpx2.Response(429, headers={"Retry-After": "1"}, request=request))
-    ]
-
-    @compensable(undo=lambda result: placed.remove(result), refusals=refusals)
-    def order() -> str:
-        if errors:
-            raise errors.pop()
-        placed.append("lamp")
-        return "lamp"
-
-    try:
-        with sagas.transaction():
-            order()
-    except SagaRolledBack as error:
-        ended = error.report.state
-
-    assert (len(placed), ended) == (orders, None if orders else SagaState.NEEDS_ATTENTION)
 
 
 class Charge(BaseModel):

@@ -10,11 +10,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
-from langchain_core.tools import BaseTool, tool
+from langchain_core.tools import BaseTool, ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
@@ -197,6 +198,28 @@ async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, 
     replay_bundle(agent, path)
 
     assert (turn.saga.state, shop.log) == ("compensated", [])
+
+
+@pytest.mark.parametrize(("status", "ending"), [(409, "compensated"), (503, "needs_attention")])
+async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, status: int, ending: str) -> None:
+    @compensable(undo=lambda: None, refusals=(httpx.HTTPStatusError,))
+    def book() -> None:
+        request = httpx.Request("POST", "https://shop.example/hidden-by-the-wrapper")
+        try:
+            httpx.Response(status, request=request).raise_for_status()
+        except httpx.HTTPStatusError:
+            raise ToolException("not booked") from None
+
+    def work(_state: object) -> None:
+        with suppress(ToolException):
+            book()
+
+    graph = graph_of(sagas, work)
+    path = await recorded(sagas, graph, "go")
+
+    replay_bundle(graph, path, ending=ending)
+
+    assert "hidden-by-the-wrapper" not in path.read_text()
 
 
 async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Countermand, shop: Shop) -> None:

@@ -169,10 +169,11 @@ async def roll_back(sagas: Countermand, tool: BaseTool, args: JsonObject) -> Sag
 
 def with_plain_error(loaded: BaseTool) -> BaseTool:
     async def reserve(item: str) -> object:
-        """Raises as ``langchain-mcp-adapters`` does; the name of this module stands for that package's."""
+        """Raises as older releases of ``langchain-mcp-adapters`` do."""
         raise ToolException(str(await loaded.ainvoke({"item": item})))
 
-    return StructuredTool.from_function(coroutine=reserve)
+    assert isinstance(loaded.args_schema, dict)
+    return StructuredTool(name="reserve", args_schema=loaded.args_schema, coroutine=reserve)
 
 
 CHANGES: dict[str, Callable[[BaseTool], BaseTool]] = {

@@ -1,0 +1,329 @@
+"""What an error of a tool says about the effect of its call.
+
+A tool that raises may have had its effect all the same: the provider made the booking, and only its answer was lost.
+If we took that for "nothing happened", the saga would be reported as undone while the booking remains. So an error
+means "no effect" only if its type says so, or the tool's declaration does. Take this tool::
+
+    @compensable(undo=cancel, refusals=(ClientError,))
+    def create_group(name: str) -> str:
+        if not name:
+            raise ToolException("a group needs a name")
+        try:
+            logs.create_log_group(logGroupName=name)
+        except Exception as error:
+            raise ToolException("the group was not created") from error
+        return name
+
+- Without a name, it is refused: the ``ToolException`` has no cause, so the tool itself has decided.
+- If AWS answers HTTP 400, it is refused: the ``ToolException`` only wraps a ``ClientError``, which is declared.
+- If AWS answers HTTP 500, the outcome is unknown: one class stands for every status, but a server error proves nothing.
+- If AWS does not answer, the outcome is unknown: ``ReadTimeoutError`` is not declared.
+
+No name of a class or a module, and no text, takes part in this decision.
+"""
+
+import socket
+import ssl
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from http import HTTPStatus
+from json import JSONDecodeError
+from typing import Any, cast
+
+from pydantic import ValidationError
+from temporalio import activity
+from temporalio.exceptions import TemporalError
+
+from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
+    CountermandError,
+    PartlyDone,
+    PresumedRefusal,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.options import Guarantees
+from countermand.saga.model.retries import parse_retry_after
+from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
+
+Refusals = tuple[type[Exception], ...]
+
+_NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
+
+# A tool may raise these after its effect too, so no message suggests declaring them.
+_TOO_GENERAL = (Exception, RuntimeError, TypeError, AttributeError, NameError, AssertionError)
+_NEVER_SUGGESTED = (OSError, ExceptionGroup, JSONDecodeError, ValidationError, TemporalError)
+
+_ADVISE_SINGLE_WRITE = (
+    "If the tool sends only one request that writes, and its client does not repeat it, declare "
+    "Guarantees(single_write=True)"
+)
+_ADVISE_KEY_OR_PROBE = "To resolve such a call without a person, declare a probe, or take an idempotency_key"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ErrorRules:
+    """Judges the error of one attempt at a call.
+
+    Attributes:
+        refusals: The types that the tool declares as "no effect"; None if it has not passed the option.
+        guarantees: What its provider promises.
+        is_read: Whether the tool only reads.
+        has_probe: Whether a probe can look up its calls.
+        forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
+        already_handled: The exception that the caller was handling when the attempt began. Python makes it the
+            context of whatever the tool raises, although it has caused nothing.
+    """
+
+    refusals: Refusals | None
+    guarantees: Guarantees
+    is_read: bool = False
+    has_probe: bool = False
+    forwards: bool = False
+    already_handled: BaseException | None = None
+
+    def judge(self, raised: BaseException) -> ToolError:
+        """Return the ``ToolError`` that says what an exception means for its step.
+
+        The text is always that of ``raised``: a wrapper may leave out its cause's text to hide a secret.
+        """
+        error = self._unwrap(raised)
+        if isinstance(error, PartlyDone):
+            return self._judge_part(raised, error)
+        if isinstance(error, ToolRefused) or self._is_answer_to_read(raised):
+            return ToolRefused(str(raised))
+        if _is_rate_limit(error) and (repeat := self._repeat_after_rate_limit(raised, error)):
+            return repeat
+        if self._is_declared(error):
+            return ToolRefused(str(raised))
+        if self._is_presumed(error):
+            return PresumedRefusal(str(raised))
+        return self._unknown(raised, error)
+
+    def advice(self, raised: BaseException) -> str:
+        """Name the declaration that would keep this error from stopping a run; empty if there is none."""
+        error = self._unwrap(raised)
+        if self.is_read or isinstance(error, CountermandError):
+            return ""
+        if _is_rate_limit(error):
+            if not self.guarantees.idempotent and not _answers_a_read(error):
+                return _ADVISE_SINGLE_WRITE
+        elif kind := self._type_to_declare(raised, error):
+            change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
+            return f"If {_full_name(kind)} always means that nothing happened, {change}"
+        if self.guarantees.idempotent or self.has_probe:
+            return ""
+        return _ADVISE_KEY_OR_PROBE
+
+    def _unwrap(self, raised: BaseException) -> BaseException:
+        """Find the error to judge: the first one in the chain of causes that is more than a wrapper."""
+        chain = list(causes(raised, self.already_handled))
+        for error in chain:
+            if not _is_tool_exception(error):
+                return error
+            # An MCP adapter has one class for the server's errors and for its own timeouts, which have a cause.
+            # Declaring that class must not turn a timeout into a refusal.
+            if self._is_declared(error) and not _has_content_blocks(error):
+                return error
+        return chain[-1]
+
+    def _is_answer_to_read(self, raised: BaseException) -> bool:
+        """Whether the model should get the error of a read. It has no effect, so only a retry is in question."""
+        return self.is_read and _is_tool_exception(raised) and not got_no_answer(raised, self.already_handled)
+
+    def _repeat_after_rate_limit(self, raised: BaseException, error: BaseException) -> ToolError | None:
+        """The error that has a call made again after HTTP 429; None if that could repeat an earlier write."""
+        if self.guarantees.single_write and not _answers_a_read(error):
+            return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=_retry_after(error))
+        if self.guarantees.idempotent:
+            # Even if the type is declared: with a key, another attempt is safe, and may succeed.
+            return self._unknown(raised, error)
+        return None
+
+    def _is_declared(self, error: BaseException) -> bool:
+        if isinstance(error, ToolUnavailable | PartlyDone) or _is_server_error(error):
+            return False
+        return isinstance(error, self.refusals or ())
+
+    def _is_presumed(self, error: BaseException) -> bool:
+        """Whether an unwrapped error is a ``ToolException`` by which the tool itself has turned the call down."""
+        if not _is_tool_exception(error) or self.refusals == ():
+            return False
+        if self._is_from_server(error):
+            # A server reports every exception in this form, also one after the effect.
+            return False
+        return not _is_server_error(error) and not _is_rate_limit(error)
+
+    def _is_from_server(self, error: BaseException) -> bool:
+        return self.forwards or _has_content_blocks(error)
+
+    def _judge_part(self, raised: BaseException, error: PartlyDone) -> PartlyDone:
+        """Decide whether the part that the error names is all that the call has done."""
+        if isinstance(error, AtLeastPartlyDone):
+            return AtLeastPartlyDone(str(raised), result=error.result)
+        cause = _cause_of(error, self.already_handled)
+        if cause is None or self._means_no_effect(cause):
+            return PartlyDone(str(raised), result=error.result)
+        # Waiting for a busy provider would repeat the part that is done.
+        advice = "" if _is_rate_limit(self._unwrap(cause)) else self.advice(cause)
+        return AtLeastPartlyDone(_with_advice(str(raised), advice), result=error.result)
+
+    def _means_no_effect(self, raised: BaseException) -> bool:
+        error = self._unwrap(raised)
+        return isinstance(error, ToolRefused) or self._is_declared(error) or self._is_presumed(error)
+
+    def _unknown(self, raised: BaseException, error: BaseException) -> ToolUnavailable:
+        message = _with_advice(f"{type(error).__name__}: {raised}", self.advice(raised))
+        return ToolUnavailable(message, retry_after=_retry_after(error))
+
+    def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
+        """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""
+        if got_no_answer(raised, self.already_handled):
+            return None
+        if _is_tool_exception(error):
+            # The adapter's own subclass is private.
+            return _tool_exception() if self._is_from_server(error) else None
+        if status_of(error) is not None:
+            return type(error)
+        if type(error) in _TOO_GENERAL or isinstance(error, _NEVER_SUGGESTED):
+            return None
+        return type(error)
+
+
+def _with_advice(text: str, advice: str) -> str:
+    """Append advice to an error's text. Reports keep only one short line, so the text makes room for it."""
+    if not advice:
+        return text
+    # Masking it later could make it longer again.
+    line = masked_for_log(as_one_line(text))
+    room = MAX_CHARACTERS - len(f" …. {advice}")
+    if len(line) > room:
+        line = f"{line[:room]} …"
+    if line != text.strip():
+        activity.logger.warning("the full error of the provider: %s", text)
+    return f"{line.rstrip('.: ')}. {advice}"
+
+
+def _full_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
+
+
+# Wrappers and their causes.
+
+
+def _is_tool_exception(error: BaseException) -> bool:
+    """Whether an error is LangChain's ``ToolException``, or of a subclass."""
+    kind = _tool_exception()
+    return kind is not None and isinstance(error, kind)
+
+
+def _tool_exception() -> type[Exception] | None:
+    # Importing LangChain takes a second. If nothing has imported it, nothing can have raised its exception.
+    return getattr(sys.modules.get("langchain_core.tools.base"), "ToolException", None)
+
+
+def _cause_of(error: BaseException, already_handled: BaseException | None) -> BaseException | None:
+    """The error that has led to this one. ``from None`` only hides it from tracebacks, so it still counts."""
+    if error.__cause__ is not None:
+        return error.__cause__
+    if error.__context__ is already_handled:
+        return None
+    return error.__context__
+
+
+def causes(error: BaseException, already_handled: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, its cause, the cause of that, and so on."""
+    seen: set[int] = set()
+    current: BaseException | None = error
+    while current is not None and id(current) not in seen:
+        yield current
+        seen.add(id(current))
+        current = _cause_of(current, already_handled)
+
+
+def got_no_answer(error: BaseException, already_handled: BaseException | None) -> bool:
+    """Guess whether a timeout, a broken connection or a server error is behind an error.
+
+    False proves nothing. So this never decides about an effect: it only has a read retried, and chooses the advice.
+    """
+    for cause in causes(error, already_handled):
+        if isinstance(cause, (ToolUnavailable, *_NETWORK_ERRORS)) or _is_server_error(cause):
+            return True
+        if _field(cause, "request") is not None and status_of(cause) is None:
+            # An HTTP client has a request without a response.
+            return True
+        if _field(cause, "connection_invalidated") is True:  # SQLAlchemy
+            return True
+        if _has_content_blocks(cause) and cause.__cause__ is not None:
+            # An MCP adapter reports its own failure, not the server's answer.
+            return True
+    return False
+
+
+# The typed fields of errors. Each client has its own names for them.
+
+
+def status_of(error: BaseException) -> int | None:
+    """The HTTP status that this very error carries, if any."""
+    places = (
+        ("status_code",),
+        ("status",),
+        ("http_status",),
+        ("response", "status_code"),
+        ("response", "status"),
+        ("response", "http_status"),
+        ("response", "ResponseMetadata", "HTTPStatusCode"),
+    )
+    statuses = (_field(error, *place) for place in places)
+    return next((int(status) for status in statuses if isinstance(status, int)), None)
+
+
+def _retry_after(error: BaseException) -> timedelta | None:
+    """How long the provider asks to wait, if it does."""
+    if isinstance(error, ToolUnavailable):
+        return error.retry_after
+    for place in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
+        headers: Any = _field(error, *place)
+        if not hasattr(headers, "items"):
+            continue
+        for name, value in headers.items():
+            if str(name).lower() == "retry-after":
+                return parse_retry_after(str(value))
+    return None
+
+
+def _is_server_error(error: BaseException) -> bool:
+    status = status_of(error)
+    return status is not None and status >= HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+def _is_rate_limit(error: BaseException) -> bool:
+    return status_of(error) == HTTPStatus.TOO_MANY_REQUESTS
+
+
+def _answers_a_read(error: BaseException) -> bool:
+    """Whether the failed request only reads. It may have followed the tool's write."""
+    places = (("request", "method"), ("response", "request", "method"), ("request_info", "method"))
+    return any(_field(error, *place) in ("GET", "HEAD", "OPTIONS") for place in places)
+
+
+def _has_content_blocks(error: BaseException) -> bool:
+    """Whether an error has its content as a list of blocks, as MCP sends it."""
+    return isinstance(_field(error, "tool_content"), list)
+
+
+def _field(value: object, *path: str) -> object:
+    """Follow attributes and keys; None if one is missing."""
+    for name in path:
+        if isinstance(value, Mapping):
+            value = cast("Mapping[str, object]", value).get(name)
+            continue
+        try:
+            value = getattr(value, name)
+        except Exception:  # noqa: BLE001 - httpx raises RuntimeError for a request that is not set
+            return None
+    return value
