@@ -177,7 +177,9 @@ class ErrorRules:
         return isinstance(error, ToolRefused) or self._is_declared(error) or self._is_presumed(error)
 
     def _unknown(self, raised: BaseException, error: BaseException) -> ToolUnavailable:
-        message = _with_advice(f"{type(error).__name__}: {raised}", self.advice(raised))
+        # pydantic's own text quotes the values that it has rejected.
+        text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
+        message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised))
         return ToolUnavailable(message, retry_after=_retry_after(error))
 
     def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:

@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy
 import stripe
 from langchain_core.tools import ToolException
+from pydantic import TypeAdapter
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 from countermand import Guarantees, PartlyDone, ToolRefused
@@ -271,3 +272,7 @@ def test_the_advice_survives_a_long_text() -> None:
 
 def test_the_text_of_a_hidden_cause_stays_hidden() -> None:
     assert "letmein" not in str(judge(raised_by(from_none, lambda: throw(KeyError("letmein")))))
+
+
+def test_the_values_of_an_invalid_response_are_not_quoted() -> None:
+    assert "letmein" not in str(judge(raised_by(direct, lambda: TypeAdapter(int).validate_python("letmein"))))
