@@ -8,7 +8,7 @@ from countermand import Countermand, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel
 
 
-@compensable(undo=lambda result: print("cancelled", result), alternatives=[])  # a hotel is no substitute for a car
+@compensable(undo=lambda result: print("cancelled", result))
 @tool
 def book(item: str) -> str:
     """Book a flight, a hotel or a car."""

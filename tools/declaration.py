@@ -209,7 +209,7 @@ class Declaration:
     cost: Cost | Literal["free"] | None = None
     refusals: Refusals | None = None
     interrupts_first: bool = False
-    alternatives: Collection[str] | None = None
+    alternatives: Collection[str] = ()
     refused_if: Callable[[Any], object] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
@@ -240,7 +240,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
     arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
     offered = {"args", *arguments, *_CONTEXT}
-    if declared.alternatives and not set(declared.alternatives) <= arguments:
+    if not set(declared.alternatives) <= arguments:
         names = ", ".join(sorted(arguments))
         raise ToolDeclarationError(
             f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"

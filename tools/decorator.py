@@ -96,7 +96,7 @@ def compensable(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
-    alternatives: Collection[str] | None = None,
+    alternatives: Collection[str] = (),
     refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
@@ -124,8 +124,7 @@ def compensable(
         interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
             graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
-            replace it: ``["hotel"]``, or ``[]`` for none. By default, a later call replaces it only if that call is
-            the run's sole effect, and the tool has no ``cost``.
+            replace it, such as ``["hotel"]``. By default only the same arguments do, or valid ones after invalid ones.
         refused_if: Returns True for a result that means "no effect"; any other result is a success. Without this, the
             outcome of a result that looks like an error is unknown.
         record: Picks what the saga keeps of a result: what the undo gets, and also a team or a run that is resumed.
@@ -174,7 +173,7 @@ def irreversible(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
-    alternatives: Collection[str] | None = None,
+    alternatives: Collection[str] = (),
     refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
@@ -188,7 +187,7 @@ def irreversible(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
-    alternatives: Collection[str] | None = None,
+    alternatives: Collection[str] = (),
     refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],

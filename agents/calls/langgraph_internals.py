@@ -36,9 +36,13 @@ CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
 
 _SCRATCHPAD, _RUNTIME = "__pregel_scratchpad", "__pregel_runtime"
 _READ = "__pregel_read"
-_INTERRUPT, _SENDS = "__interrupt__", "__pregel_tasks"
-_NO_OUTPUT = {_INTERRUPT, "__error__", "__error_source_node__", "__resume__"}
+_INTERRUPT, _RESUME, _SENDS = "__interrupt__", "__resume__", "__pregel_tasks"
+_NO_OUTPUT = {_INTERRUPT, "__error__", "__error_source_node__", _RESUME}
 """The channels of the writes that a task leaves although it has not finished."""
+
+NO_TASK = "00000000-0000-0000-0000-000000000000"
+NO_ANSWER = ((_RESUME, None),)
+"""The task and the write with which a checkpoint loses the answer that was given without an interrupt's id."""
 
 _TRIGGERS = ("branch:to:", "join:")
 """How the names of the channels begin that start a node. They end with the node's name."""
@@ -67,6 +71,14 @@ def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
         if channel == _INTERRUPT and task not in finished:
             pending += value if isinstance(value, Sequence) else [value]
     return tuple(pending)
+
+
+def has_unaddressed_answer(saved: CheckpointTuple) -> bool:
+    """Whether a checkpoint keeps an answer that was given without an interrupt's id. Any task may take it again."""
+    return any(
+        (task, channel) == (NO_TASK, _RESUME) and value is not None
+        for task, channel, value in saved.pending_writes or []
+    )
 
 
 def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:

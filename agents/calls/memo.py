@@ -461,7 +461,8 @@ class CallMemo:
         with self._lock:
             for entry in self.entries:
                 entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
-            if identities and all(map(self._is_loose, self.effects())):
+            remaining = [entry for entry in self.effects() if entry is not undo and not self._is_loose(entry)]
+            if identities and not remaining:
                 for entry in self.entries:
                     entry.superseded |= entry.is_refused and not are_parallel(entry.position, undo.position)
 

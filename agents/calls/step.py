@@ -136,7 +136,7 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
         )
         entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
-        entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives or ())
+        entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
         self._context = CallContext.capture(invocation.config)
         self._reply, self._answers = Reply(), Answers()

@@ -138,16 +138,10 @@ class Unfinished:
         with self._lock:
             self._waiting[_without_steps(position)] = path
 
-    def graph_paused(self, parent: Position, graph: str, path: str) -> None:
-        """Record that a subgraph has stopped at a breakpoint before one of its tasks. No event says which one."""
-        with self._lock:
-            self._waiting[_without_steps(parent) + graph] = path
-
     def task_started(self, position: Position) -> None:
-        """Record that a task runs. If it has paused the run, or its graph has, that no longer waits."""
+        """Record that a task runs. If it has paused the run, it no longer waits."""
         with self._lock:
             self._waiting.pop(_without_steps(position), None)
-            self._waiting.pop(_without_steps(position[:-1]) + position[-1].graph, None)
 
     def dismiss_waiting(self, run: str) -> None:
         """Record that the application has chosen what a run does next, in place of the tasks that have paused it."""

@@ -190,7 +190,7 @@ class Endings:
         models_last = speaker.graph.last_answer
         is_done = models_last is not None and not models_last.tool_calls
         if update.get("jump_to") == "end" and not is_done:
-            return f"{speaker.agent.path} ended the agent before it was done"
+            return "a middleware ended the agent before it was done"
         said = _last_answer_in(update)
         if said is None or said.tool_calls:
             return ""
@@ -205,7 +205,9 @@ class Endings:
         return ""
 
     def _stop(self, speaker: Speaker, reason: str, *, may_be_retried: bool = False) -> None:
-        if any(fnmatchcase(speaker.agent.path, declared) for declared in self._may_end_early):
+        path = speaker.agent.path
+        # A middleware's name may have brackets, which a pattern would take for a set of characters.
+        if any(path == declared or fnmatchcase(path, declared) for declared in self._may_end_early):
             return
         stop = Stop(agent=speaker.agent, position=speaker.position, reason=reason, may_be_retried=may_be_retried)
         self._memo.unfinished.stop(stop)

@@ -78,7 +78,8 @@ class MalformedCalls:
     def check_call(self, name: str, args: Mapping[str, object], call_id: str | None) -> None:
         """Raise ``ValidationError``, which a ``ToolNode`` gives to the model, if a call must not run."""
         if _CUT_OFF in args or any(_is_same(call, name, args, call_id) for call in self._incomplete):
-            self._note_invalid(name, call_id)
+            if self._tools.has_effect(name, in_subgraph=True):
+                (current_scope() or self._scope).note_invalid(name, call_id)
             _reject(name, _AGAIN)
         if call_id in self._made_once:
             _reject(name, "this call is a copy of another with the same id, and was not run")
@@ -97,18 +98,19 @@ class MalformedCalls:
             self._made_once.discard(again["id"] or "")
 
     def _disarm(self, answer: AIMessage, why: str) -> list[tuple[str, object]]:
-        """Remove the arguments of an answer's calls. Of those with one id, the first remains."""
+        """Remove the arguments of an answer's calls. Each gets an id of its own, so that it can be refused."""
         self._incomplete += answer.tool_calls
         answerable = [call for call in answer.invalid_tool_calls if call["id"] and call["name"]]
         calls = [*answer.tool_calls, *answerable]
         answer.invalid_tool_calls = []
         answer.tool_calls = []
         for call in calls:
-            name = str(call["name"])
-            if call["id"] and any(kept["id"] == call["id"] for kept in answer.tool_calls):
-                self._note_invalid(name, call["id"])
-            else:
-                answer.tool_calls.append(ToolCall(name=name, args={_CUT_OFF: why}, id=call["id"], type="tool_call"))
+            call_id = call["id"]
+            if call_id and any(kept["id"] == call_id for kept in answer.tool_calls):
+                call_id = f"{call_id}-{len(answer.tool_calls)}"
+            answer.tool_calls.append(
+                ToolCall(name=str(call["name"]), args={_CUT_OFF: why}, id=call_id, type="tool_call")
+            )
         return [(str(call["name"]), call["args"]) for call in calls]
 
     def _drop_copies(self, answer: AIMessage) -> None:
@@ -133,10 +135,6 @@ class MalformedCalls:
                     "are one action, declare once_per= for the tool",
                     name,
                 )
-
-    def _note_invalid(self, name: str, call_id: str | None) -> None:
-        if self._tools.has_effect(name, in_subgraph=True):
-            (current_scope() or self._scope).note_invalid(name, call_id)
 
 
 def _is_same(call: ToolCall, name: str, args: Mapping[str, object], call_id: str | None) -> bool:

@@ -23,7 +23,6 @@ from countermand.agents.calls.approvals import Question, addressed, answers_in
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
     interrupts,
-    missing_nodes,
     names_interrupts,
     without_stale_answers,
 )
@@ -143,7 +142,7 @@ class Run:
     async def begin(self, caller: Caller) -> None:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
-        if thread is None and self._keeper is not None:
+        if thread is None and self._keeper is not None and self.watcher.endings.continues:
             await self._continue_served(self._keeper, caller)
         origin = await thread.origin(caller) if thread else None
         if self.owns:
@@ -156,13 +155,13 @@ class Run:
 
     async def _continue_served(self, thread: Thread, caller: Caller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
-        if saved := await thread.read(thread.config, caller):
-            self._check_nodes(missing_nodes(thread.graph, saved))
+        await self._check_nodes(thread, thread.config, caller)
         await self._load_reads(thread, caller)
+        self.transaction.check_open()
 
-    def _check_nodes(self, missing: list[str]) -> None:
+    async def _check_nodes(self, thread: Thread, at: RunnableConfig, caller: Caller) -> None:
         """Fail the transaction if the run would skip a node, as it does after a release that has renamed one."""
-        if missing:
+        if missing := await thread.missing_nodes(thread.graph, at, caller):
             why = f"the run has yet to continue at the node {missing[0]!r}, which the graph no longer has"
             self.transaction.fail(CountermandError(f"{why}: {KEEP_NODES}"))
 
@@ -412,12 +411,15 @@ class Run:
 
     async def _resume(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
-        if isinstance(self.input, Command) and any(map(Question.asked_by, origin.interrupts)):
-            self.input = addressed(self.input, origin.interrupts)
+        if any(map(Question.asked_by, origin.interrupts)):
+            self.input = addressed(self.input, origin.interrupts) if isinstance(self.input, Command) else self.input
+            if origin.keeps_answer:
+                # An approval does not replace that answer, so the task's next ``interrupt()`` would get it again.
+                await thread.drop_answer(caller)
         # An invalid answer raises before the saga is taken over, so that its question stays open.
         answers = answers_in(self.input, origin.interrupts) if isinstance(self.input, Command) else []
         stamp = await self._continue(thread, origin, caller)
-        self._check_nodes(origin.missing_nodes)
+        await self._check_nodes(thread, origin.config, caller)
         for answer in answers:
             for entry in self.transaction.memo.entries:
                 entry.take(answer)

@@ -143,8 +143,6 @@ class TaskWatcher(GraphCallbackHandler):
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if graph := self._graphs.get(event.run_id):
             graph.interrupted = graph.stopped = True
-            if event.status == "interrupt_before" and graph.parent and graph.resumable:
-                self._memo.unfinished.graph_paused(graph.parent, graph.name, "/".join(graph.path))
 
     @override
     def on_tool_start(

@@ -17,11 +17,19 @@ from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, empty_checkpoint
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
-from langgraph.pregel import NodeBuilder
+from langgraph.pregel import NodeBuilder, Pregel
 from langgraph.types import Interrupt, StateSnapshot
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph, missing_nodes, pending_interrupts
+from countermand.agents.calls.langgraph_internals import (
+    CHECKPOINTER,
+    NO_ANSWER,
+    NO_TASK,
+    Graph,
+    has_unaddressed_answer,
+    missing_nodes,
+    pending_interrupts,
+)
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
 from countermand.agents.calls.remote import RemoteSaga
@@ -110,13 +118,15 @@ class Origin:
     """Where a run starts: the last checkpoint that a run has written, and the ``edits`` (updates and forks) since.
 
     Attributes:
+        config: Identifies the checkpoint that the run has written.
         is_unfinished: A task of that run has failed, or was interrupted.
         is_paused_here: The very checkpoint that the run starts from has interrupts without an answer.
         interrupts: Those of that checkpoint; or if it has none, those that an update has come after.
-        missing_nodes: The nodes that have yet to run, and that the graph no longer has.
+        keeps_answer: It still has an earlier answer that was given without an interrupt's id.
     """
 
     stamp: Stamp
+    config: RunnableConfig
     step: int
     edits: int
     written: datetime
@@ -124,7 +134,7 @@ class Origin:
     is_unfinished: bool
     is_paused_here: bool
     interrupts: tuple[Interrupt, ...]
-    missing_nodes: list[str]
+    keeps_answer: bool
 
 
 @dataclass
@@ -197,9 +207,11 @@ class Thread:
         return None
 
     def _origin(self, saved: CheckpointTuple, stamp: Stamp, edits: list[CheckpointTuple]) -> Origin:
-        newest_first = [pending_interrupts(each) for each in (*edits, saved)]
+        line = [*edits, saved]
+        newest_first = [pending_interrupts(each) for each in line]
         return Origin(
             stamp=stamp,
+            config=saved.config,
             step=saved.metadata.get("step", -1),
             edits=len(edits),
             written=datetime.fromisoformat(saved.checkpoint["ts"]),
@@ -207,12 +219,34 @@ class Thread:
             is_unfinished=bool(saved.pending_writes),
             is_paused_here=bool(newest_first[0]),
             interrupts=next(filter(None, newest_first), ()),
-            missing_nodes=missing_nodes(self.graph, saved),
+            keeps_answer=has_unaddressed_answer(line[0]),
         )
 
     async def read(self, at: RunnableConfig, caller: Caller) -> CheckpointTuple | None:
         """Read a checkpoint."""
         return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)
+
+    async def missing_nodes(self, graph: Graph, at: RunnableConfig, caller: Caller) -> list[str]:
+        """The nodes that a checkpoint has yet to run, and that its graph lacks; also those of its subgraph nodes."""
+        saved = await self.read(at, caller)
+        if saved is None:
+            return []
+        missing = missing_nodes(graph, saved)
+        # Of the graphs that a function calls, LangGraph can only guess which one a checkpoint belongs to.
+        subgraphs: dict[str, Graph] = {
+            name: node.bound for name, node in graph.nodes.items() if isinstance(node.bound, Pregel)
+        }
+        if subgraphs:
+            state = await caller.call(self.graph.get_state, self.graph.aget_state, at)
+            for task in state.tasks:
+                if task.name in subgraphs and isinstance(task.state, dict):
+                    missing += await self.missing_nodes(subgraphs[task.name], task.state, caller)
+        return missing
+
+    async def drop_answer(self, caller: Caller) -> None:
+        """Remove the answer without an id from the checkpoint that the run starts from."""
+        start = replace(self, checkpoint_id=self.start).config
+        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, NO_ANSWER, NO_TASK)
 
     async def keep_ids(self, run: str, ids: dict[str, list[str]], caller: Caller) -> None:
         """Store the ids that a run's tools have returned. The messages lack those of subagents and of plain code."""

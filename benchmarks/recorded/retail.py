@@ -22,14 +22,22 @@ from countermand import Countermand, Execution, Guarantees, Principal, SagaRolle
 from countermand.settings import Settings
 
 SIDES = PLAIN, GUARDED = "langgraph", "countermand"
-DEFAULTS = "countermand_defaults"
-SETTINGS = {PLAIN: "langgraph", GUARDED: "countermand, on_refusal=continue", DEFAULTS: "countermand, defaults"}
+DEFAULTS, ALTERNATIVES = "countermand_defaults", "countermand_alternatives"
+SETTINGS = {
+    PLAIN: "langgraph",
+    GUARDED: "countermand, on_refusal=continue",
+    DEFAULTS: "countermand, defaults",
+    ALTERNATIVES: "countermand, alternatives declared",
+}
 """The plays without a fault, and their names in the results."""
 
 FAULTS = ERROR, LOST, KILLED = "error", "lost_response", "killed"
 """A write fails in every attempt; its first response is lost; the process is killed after its effect."""
 
 _PER_PROCESS = 48
+
+_TARGETS = {"order_id", "user_id"}
+"""With ``ALTERNATIVES``, a call may replace a refused one if it differs in anything but these."""
 
 
 @dataclass
@@ -60,6 +68,11 @@ class Desk:
         self._shop, names = shop, shop.toolkit.get_tools()
         declared = [self._declare(self._tool(tool, keyed=shop.writes(name))) for name, tool in names.items()]
         self._tools = {PLAIN: [self._tool(tool, keyed=False) for tool in names.values()], GUARDED: declared}
+        self._tools[DEFAULTS] = declared
+        self._tools[ALTERNATIVES] = [
+            self._declare(self._tool(tool, keyed=shop.writes(name)), with_alternatives=True)
+            for name, tool in names.items()
+        ]
         self.sagas = Countermand(*declared, name="retail", lease=timedelta(seconds=20), settings=settings)
 
     async def play(self, case: Case) -> list[bool]:
@@ -69,7 +82,7 @@ class Desk:
         terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
         if case.side == GUARDED:
             terms["on_refusal"] = "continue"
-        agent: Any = create_agent(recording.model, self._tools[GUARDED if guarded else PLAIN])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(recording.model, self._tools[case.side])  # pyright: ignore[reportUnknownVariableType]
         if guarded:
             agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
@@ -81,7 +94,7 @@ class Desk:
                         # tau2 makes the calls of one message in order.
                         state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
                     except SagaRolledBack as error:
-                        if case.side != DEFAULTS:
+                        if case.side not in {DEFAULTS, ALTERNATIVES}:
                             raise
                         state = error.state
                     messages = state["messages"]
@@ -94,7 +107,7 @@ class Desk:
         """The signed-in customer: the first one that the conversation names."""
         return next(filter(None, (self._shop.customer_of(call["args"]) for call in calls_of(run))), None)
 
-    def _declare(self, tool: BaseTool) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
+    def _declare(self, tool: BaseTool, *, with_alternatives: bool = False) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
         def owns_order(order_id: str, principal: Principal) -> bool:
             return self._shop.customer_of({"order_id": order_id}) == principal.user
 
@@ -111,7 +124,15 @@ class Desk:
         keyed = Guarantees(idempotent=True, rejects_late_calls=True)
         # Long enough for a call to wait until its process is killed.
         patient = Execution(timeout=timedelta(hours=1))
-        return compensable(undo=restore, guarantees=keyed, refusals=(ValueError,), execution=patient, trust=trust)(tool)
+        alternatives = tool.args.keys() - {*_TARGETS, "idempotency_key"} if with_alternatives else ()
+        return compensable(
+            undo=restore,
+            guarantees=keyed,
+            refusals=(ValueError,),
+            alternatives=alternatives,
+            execution=patient,
+            trust=trust,
+        )(tool)
 
     def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool
         async def call(idempotency_key: str = "", **args: object) -> str:
@@ -145,11 +166,12 @@ async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Clien
     solved, refused, cases = dict.fromkeys(SETTINGS.values(), 0), 0, list[Case]()
     async with desk.sagas:
         for number, run in enumerate(runs):
-            plain, guarded, defaults = (Case(number, run, side) for side in SETTINGS)
+            plain, guarded, *stricter = (Case(number, run, side) for side in SETTINGS)
             failures = zip(await desk.play(plain), await desk.play(guarded), strict=True)
             refused += sum(ours and not theirs for theirs, ours in failures)
-            await desk.play(defaults)
-            for case in (plain, guarded, defaults):
+            for case in stricter:
+                await desk.play(case)
+            for case in (plain, guarded, *stricter):
                 solved[SETTINGS[case.side]] += shop.changes(case.id) == gold[number]
             faulty = [
                 Case(number, run, side, fault, at) for side in SIDES for fault in FAULTS for at in range(plain.written)

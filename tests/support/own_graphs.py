@@ -2,6 +2,7 @@
 # pyright: reportUnknownVariableType=false
 """A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
 
+import uuid
 from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
@@ -71,6 +72,28 @@ class Obedient(Scripted):
     def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
         said = [message.text for message in messages if isinstance(message, HumanMessage)][-1]
         return Scripted(script=said.split())._generate(messages)
+
+
+class _Listed(Scripted):
+    answers: list[Any]
+
+    @override
+    def _generate(self, *args: object, **kwargs: object) -> ChatResult:
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        message = AIMessage(answer) if isinstance(answer, str) else answer.model_copy(deep=True)
+        return ChatResult(generations=[ChatGeneration(message=message)])
+
+
+def says(*answers: AIMessage | str | Exception) -> BaseChatModel:
+    """A model that gives these answers, or raises these errors, one after the other."""
+    return _Listed(script=[], answers=[*answers])
+
+
+def asks(tool: str, **args: object) -> AIMessage:
+    """An answer with one call."""
+    return AIMessage("", tool_calls=[{"name": tool, "args": args, "id": uuid.uuid4().hex}])
 
 
 class Desk:

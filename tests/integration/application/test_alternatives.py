@@ -21,18 +21,16 @@ def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: D
 @pytest.mark.parametrize(
     ("calls", "alternatives", "booked"),
     [
-        ("Rome:car Rome:van", None, ["van"]),
-        ("Oslo:bike Rome:car Rome:van", None, []),
+        ("Rome:car Rome:van", [], []),
+        ("Rome:car Rome:van", ["what"], ["van"]),
         ("Rome:car Oslo:bike Rome:van", ["what"], ["bike", "van"]),
-        ("Oslo:bike Rome:car Bern:van", None, []),
-        ("Rome:bike Rome:car Rome:van", None, []),
+        ("Rome:bike Rome:car Rome:van", [], []),
         ("Rome:bike Rome:car Rome:van", ["what"], ["bike", "van"]),
         ("Rome:car Oslo:van", ["what"], []),
-        ("Rome:car Rome:van", [], []),
     ],
 )
-def test_an_alternative_is_the_sole_effect_or_is_declared(
-    sagas: Countermand, desk: Desk, calls: str, alternatives: list[str] | None, booked: list[str]
+def test_only_a_declared_alternative_replaces_a_refused_call(
+    sagas: Countermand, desk: Desk, calls: str, alternatives: list[str], booked: list[str]
 ) -> None:
     @compensable(undo=desk.cancel, alternatives=alternatives)
     def rent(city: str, what: str) -> object:
@@ -46,7 +44,43 @@ def test_an_alternative_is_the_sole_effect_or_is_declared(
     assert desk.booked == booked
 
 
-def test_a_commit_shows_what_was_refused(sagas: Countermand, desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("script", "booked"),
+    [
+        (["book:", "book:seat"], ["seat"]),
+        (["book:", "book:", "book:seat"], ["seat"]),
+        (["book: book:", "book:seat"], []),
+        (["book: book:", "book:seat book:room"], ["room", "seat"]),
+    ],
+)
+def test_each_call_with_invalid_arguments_needs_a_valid_one(
+    sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
+) -> None:
+    with suppress(SagaRolledBack):
+        sagas.wrap(desk.agent(*script)).invoke(GO)
+
+    assert desk.booked == booked
+
+
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [(["book:car", "book:van"], "declare alternatives=['what']"), (["book:van", "book:car"], 'on_refusal="continue"')],
+)
+def test_only_the_developer_reads_which_declaration_would_let_the_run_pass(
+    sagas: Countermand, desk: Desk, script: list[str], advice: str
+) -> None:
+    with pytest.raises(SagaRolledBack) as raised:
+        sagas.wrap(desk.agent(*script)).invoke(GO)
+
+    for_customer = raised.value.report.for_customer().cause
+    assert advice in str(raised.value)
+    assert for_customer is not None
+    assert for_customer.explanation == "book: no cars left"
+    assert advice not in raised.value.state["messages"][-1].text
+
+
+def test_a_commit_shows_what_was_refused(sagas: Countermand, caplog: pytest.LogCaptureFixture) -> None:
+    desk = Desk(alternatives=["what"])
     with sagas.transaction() as saga:
         sagas.wrap(desk.agent("book:car", "book:bike")).invoke(GO)
 

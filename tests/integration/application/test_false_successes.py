@@ -157,9 +157,9 @@ def test_a_sibling_settles_no_refusal(sagas: Countermand, desk: Desk, sibling: s
     ("other", "second", "reason"),
     [
         (ModelRetryMiddleware(max_retries=0), "!", "model failed"),
-        (ModelCallLimitMiddleware(run_limit=1), "book:room", "limit"),
+        (ModelCallLimitMiddleware(run_limit=1), "book:room", "ModelCallLimitMiddleware"),
         (ToolCallLimitMiddleware(run_limit=1), "book:room", "limit"),
-        (ToolCallLimitMiddleware(tool_name="book", run_limit=1, exit_behavior="end"), "book:room", "limit"),
+        (ToolCallLimitMiddleware(tool_name="book", run_limit=1, exit_behavior="end"), "book:room", "middleware ended"),
     ],
 )
 async def test_a_run_that_middleware_cuts_short_rolls_back(
@@ -189,9 +189,8 @@ def test_a_fallback_model_completes_the_run(sagas: Countermand, desk: Desk) -> N
 
 
 @pytest.mark.parametrize(("answers", "booked"), [(["approve", "reject"], []), (["reject", "approve"], ["room"])])
-def test_a_reviewers_rejection_is_a_refusal(
-    sagas: Countermand, desk: Desk, answers: list[str], booked: list[str]
-) -> None:
+def test_a_reviewers_rejection_is_a_refusal(sagas: Countermand, answers: list[str], booked: list[str]) -> None:
+    desk = Desk(alternatives=["what"])
     middleware: list[Any] = [HumanInTheLoopMiddleware({"book": True})]
     agent = desk.agent("book:seat", "book:room", middleware=middleware, checkpointer=InMemorySaver())
 

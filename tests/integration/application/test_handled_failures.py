@@ -62,7 +62,9 @@ async def test_the_effects_of_failed_code_are_undone(sagas: Countermand, desk: D
 
 
 @pytest.mark.parametrize(("first", "second"), [("seat", "seat"), ("car", "bike")])
-def test_an_error_handler_may_finish_the_work(sagas: Countermand, desk: Desk, first: str, second: str) -> None:
+def test_an_error_handler_may_finish_the_work(sagas: Countermand, first: str, second: str) -> None:
+    desk = Desk(alternatives=["what"])
+
     def fail(_state: object) -> None:
         raise LookupError(desk.book(first))
 
@@ -218,7 +220,7 @@ async def test_a_broken_answer_is_not_the_end_of_the_work(sagas: Countermand, de
 def test_a_react_agent_that_runs_out_of_steps_rolls_back(sagas: Countermand, desk: Desk) -> None:
     agent = vars(prebuilt)["create_react_agent"](Scripted(script=["book:seat", "book:room"]), [desk.book])
 
-    with pytest.raises(SagaRolledBack, match="called book failed"), sagas.transaction():
+    with pytest.raises(SagaRolledBack, match="dropped its model's last calls"), sagas.transaction():
         sagas.wrap(agent).invoke(GO, {"recursion_limit": 4})
 
     assert desk.cancelled == [0]

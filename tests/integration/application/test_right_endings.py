@@ -74,7 +74,7 @@ async def test_a_failed_check_rolls_back_before_queued_calls(
     assert "hotel" not in failed.value.state["messages"][-1].text
 
 
-def test_a_check_sees_the_final_state_and_the_steps_of_runs_that_have_any(sagas: Countermand, desk: Desk) -> None:
+def test_a_check_sees_the_final_state_and_the_steps_of_every_run(sagas: Countermand, desk: Desk) -> None:
     seen: list[object] = []
 
     def check(state: Any, report: SagaReport) -> bool:
@@ -83,7 +83,7 @@ def test_a_check_sees_the_final_state_and_the_steps_of_runs_that_have_any(sagas:
 
     for script in ([], ["book:a"]):
         sagas.wrap(desk.agent(*script), check=check).invoke(GO)
-    assert (seen, desk.booked) == ([("Done.", ["book"])], ["a"])
+    assert (seen, desk.booked) == ([("Done.", []), ("Done.", ["book"])], ["a"])
 
 
 def test_a_check_that_hangs_does_not_hold_up_the_rollback(sagas: Countermand) -> None:

@@ -8,11 +8,22 @@ import pytest
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, RetryPolicy, interrupt
 from pydantic import ValidationError
 from temporalio.client import Client
 
-from countermand import Countermand, Policy, Principal, SagaRolledBack, ToolRefused, Trust, irreversible, read_only
+from countermand import (
+    Cost,
+    Countermand,
+    Money,
+    Policy,
+    Principal,
+    SagaRolledBack,
+    ToolRefused,
+    Trust,
+    irreversible,
+    read_only,
+)
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -60,6 +71,87 @@ def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
         given = saga.paused and _decide("reject" if _asked(result) == "b" else "approve")
 
     assert (given, desk.booked) == (False, ["a", "c"])
+
+
+@pytest.mark.parametrize("by_id", [True, False])
+def test_a_retried_node_gives_no_answer_to_another_call(sagas: Countermand, by_id: bool) -> None:
+    desk, outages, shown = Desk(approval="always"), [ConnectionError()], list[str]()
+
+    def pay(_state: object) -> None:
+        desk.book("Ada")
+        if outages:
+            raise outages.pop()
+        with suppress(ToolRefused):
+            desk.book("Bob")
+
+    graph = chain(pay, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    graph = sagas.wrap(graph, on_refusal="continue")
+    result = graph.invoke(GO, THREAD)
+    while "__interrupt__" in result:
+        shown.append(_asked(result))
+        answer = _decide("approve" if shown[-1] == "Ada" else "reject").resume
+        result = graph.invoke(Command(resume={result["__interrupt__"][0].id: answer} if by_id else answer), THREAD)
+
+    assert (shown, desk.made) == (["Ada", "Bob"], ["Ada"])
+
+
+def test_a_node_that_asks_in_another_order_keeps_its_answers_apart(sagas: Countermand) -> None:
+    desk, payees = Desk(approval="always"), ["Ada", "Bob"]
+
+    def pay(_state: object) -> None:
+        for payee in payees:
+            desk.book(payee)
+
+    graph = sagas.wrap(chain(pay, checkpointer=InMemorySaver()))
+    assert _asked(graph.invoke(GO, THREAD)) == "Ada"
+    payees.reverse()
+
+    assert (_asked(graph.invoke(_decide("approve"), THREAD)), desk.made) == ("Bob", [])
+
+
+def test_a_nodes_own_questions_and_its_approvals_get_their_own_answers(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+
+    def node(_state: object) -> None:
+        desk.book(interrupt("First?"))
+        desk.book(interrupt("Second?"))
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    for given in (GO, Command(resume="seat"), _decide("approve"), Command(resume="room"), _decide("approve")):
+        graph.invoke(given, THREAD)
+
+    assert (desk.made, desk.cancelled) == (["seat", "room"], [])
+
+
+async def test_a_rejection_in_the_inbox_is_final(sagas: Countermand, temporal_local: Client) -> None:
+    desk = Desk(approval="always")
+
+    def node(_state: object) -> None:
+        with suppress(ToolRefused):
+            desk.book("yacht")
+        interrupt("Anything else?")
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_refusal="continue")
+    (question,) = (await graph.ainvoke(GO, THREAD))["__interrupt__"]
+    await decide_approval(temporal_local, question.value["approval"]["id"], granted=False, by="grace")
+    await graph.ainvoke(_decide("approve"), THREAD)
+
+    assert "__interrupt__" not in await graph.ainvoke(Command(resume="no"), THREAD)
+    assert desk.made == []
+
+
+def test_an_approval_covers_only_the_price_that_it_has_shown(sagas: Countermand) -> None:
+    prices = [100]
+    desk = Desk(approval="always", cost=Cost(lambda: Money(amount=prices[-1], currency="eur")))
+    graph = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    prices.append(900)
+
+    for given in (_decide("approve"), None):
+        assert (_asked(graph.invoke(given, THREAD)), desk.made) == ("seat", [])
+    graph.invoke(_decide("approve"), THREAD)
+
+    assert desk.booked == ["seat"]
 
 
 def test_an_approved_call_that_was_declined_is_not_tried_again_for_a_siblings_approval(sagas: Countermand) -> None:
@@ -133,7 +225,7 @@ def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand)
     def search(what: str) -> dict[str, str]:
         return {"offer_id": what}
 
-    desk = Desk(trust=Trust(argument_ids={"what": "offer"}))
+    desk = Desk(trust=Trust(argument_ids={"what": "offer"}), alternatives=["what"])
     sagas.wrap(desk.agent("search:own", "book:foreign", "book:own", tools=[search])).invoke(GO)
 
     assert desk.booked == ["own"]

@@ -41,7 +41,9 @@ from tests.support.own_graphs import GO, THREAD, Desk, chain
         (["book:car", "book:bike"], ["bike"]),
     ],
 )
-def test_a_run_commits_what_it_intended(sagas: Countermand, desk: Desk, script: list[str], booked: list[str]) -> None:
+def test_a_run_commits_what_it_intended(sagas: Countermand, script: list[str], booked: list[str]) -> None:
+    desk = Desk(alternatives=["what"])
+
     sagas.wrap(desk.agent(*script)).invoke(GO)
 
     assert desk.booked == booked

@@ -90,7 +90,8 @@ async def test_a_line_neither_blocks_its_batch_nor_stays_open(sagas: Countermand
     assert (bank.log, desk.booked) == (["pay a"], [])
 
 
-def test_a_later_message_does_not_unsettle_an_alternative(sagas: Countermand, desk: Desk) -> None:
+def test_a_later_message_does_not_unsettle_an_alternative(sagas: Countermand) -> None:
+    desk = Desk(alternatives=["what"])
     chat = sagas.chat(serve(sagas, desk.book))
     chat.say("book:car book:bike")
 
