@@ -97,9 +97,18 @@ def interrupt_for(approval: ApprovalRequest) -> Interrupt:
 
 
 def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
-    """Name the interrupt that a command answers, if the command does not, and only one is ``pending``."""
-    if command.resume is None or names_interrupts(command) or len(pending) != 1:
+    """Name the interrupt that a command answers, if the command does not.
+
+    Raises:
+        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any of them.
+    """
+    if command.resume is None or names_interrupts(command):
         return command
+    if len(pending) > 1:
+        raise ValueError(
+            f"the run waits for {len(pending)} answers: name the one that this is, as in "
+            "Command(resume={interrupt.id: answer})"
+        )
     return replace(command, resume={pending[0].id: command.resume})
 
 

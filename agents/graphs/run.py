@@ -33,6 +33,7 @@ from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spen
 from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
 from countermand.agents.graphs.endings import GraphRun
+from countermand.agents.graphs.kept_reads import KeptReads
 from countermand.agents.graphs.model_calls import model_handlers
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
@@ -75,18 +76,18 @@ class Run:
         served = self.transaction.served if owns else None
         # A dry run must not continue or settle the sagas of its thread.
         self.thread = None if served or self.transaction.options.dry_run else Thread.of(start.graph, config)
-        # The thread that keeps what the run has read. A served run has one too.
-        self._keeper = Thread.of(start.graph, config) if served else self.thread
-        self.transaction.save_reads = self._save_reads if self._keeper else None
+        self._served_thread = Thread.of(start.graph, config) if served else None
         self.transaction.graph_tools.use(start.graph)
         self.delivery = Delivery(self.transaction, self.thread, start, undoes=options.on_fork == "undo")
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
-        self._has_tainted, self._since = False, ""
-        self._keeping_ids = asyncio.Lock()
+        self._since = ""
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
+        keeper = self.thread or self._served_thread
+        self._kept = KeptReads(keeper, self.transaction, self._root) if keeper else None
+        self.transaction.save_reads = self._kept.save if self._kept else None
         self.watcher = TaskWatcher(outer, options, self._root)
         if served:
             self.watcher.endings.continues = served.continues
@@ -124,7 +125,7 @@ class Run:
 
     @property
     def _must_taint(self) -> bool:
-        return self.thread is not None and self.transaction.reads.is_tainted and not self._has_tainted
+        return self._kept is not None and self._kept.lacks_taint
 
     @property
     def _session_limit(self) -> Limit:
@@ -142,8 +143,8 @@ class Run:
     async def begin(self, caller: Caller) -> None:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
-        if thread is None and self._keeper is not None and self.watcher.endings.continues:
-            await self._continue_served(self._keeper, caller)
+        if self._served_thread and self.watcher.endings.continues:
+            await self._continue_served(self._served_thread, caller)
         origin = await thread.origin(caller) if thread else None
         if self.owns:
             self.repeated = await self.delivery.first_result(origin, caller)
@@ -156,7 +157,7 @@ class Run:
     async def _continue_served(self, thread: Thread, caller: Caller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
         await self._check_nodes(thread, thread.config, caller)
-        await self._load_reads(thread, caller)
+        await self._load_ids(caller)
         self.transaction.check_open()
 
     async def _check_nodes(self, thread: Thread, at: RunnableConfig, caller: Caller) -> None:
@@ -179,10 +180,7 @@ class Run:
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()
-        if thread.start and not transaction.earlier.tainted and await thread.is_tainted(caller):
-            transaction.earlier = transaction.earlier.merged(SessionState(tainted=True))
-        # The stamp passes a known taint on to later runs.
-        self._has_tainted = transaction.earlier.tainted
+        await self._load_taint(thread, caller)
         if not (thread.checkpoint_id and transaction.remote.ended):
             head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
             of_run = ThreadOfRun(
@@ -255,32 +253,26 @@ class Run:
 
     async def save(self, caller: Caller) -> None:
         """Store what a later run has to know: that the thread is tainted, and that the saga waits to be resumed."""
-        await self._save_reads(caller)
+        if self._kept:
+            await self._kept.save(caller)
         if self._must_pause:
             self._note_pause()
             if self.owns:
                 await self.transaction.save(pause=True)
                 await self._save_recording()
 
-    async def _save_reads(self, caller: Caller) -> None:
-        """Store the taint and the ids that the run has read, before a checkpoint can have the results."""
-        thread, reads = self._keeper, self.transaction.reads
-        try:
-            if thread and self._must_taint:
-                await thread.taint(caller)
-                self._has_tainted = True
-            if thread and reads.has_new_ids:
-                # In turns, so that the newest checkpoint has all ids.
-                async with self._keeping_ids:
-                    await thread.keep_ids(self._root.name, reads.dump_ids(), caller)
-        except NotImplementedError:
-            logger.info("a sync node can't use an async checkpointer: its reads are stored between the supersteps")
-        except Exception as problem:  # noqa: BLE001 - raised after the rollback
-            self.transaction.fail(problem)
+    async def _load_taint(self, thread: Thread, caller: Caller) -> None:
+        transaction = self.transaction
+        if self._kept is None:
+            return
+        if thread.start and not transaction.earlier.tainted and await self._kept.is_tainted(caller):
+            transaction.earlier = transaction.earlier.merged(SessionState(tainted=True))
+        # The stamp passes a known taint on to later runs.
+        self._kept.knows_taint = transaction.earlier.tainted
 
-    async def _load_reads(self, thread: Thread, caller: Caller) -> None:
-        if ids := await thread.kept_ids(self._root.name, caller):
-            self.transaction.reads.load_ids(ids)
+    async def _load_ids(self, caller: Caller) -> None:
+        if self._kept:
+            await self._kept.load_ids(caller)
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         """Note how the graph has ended, and finish the transaction if it is the run's own."""
@@ -288,8 +280,8 @@ class Run:
         if self._paused and isinstance(error, GeneratorExit):
             # By now another run may have resumed the saga.
             return None
-        if self._must_taint:
-            await self._save_reads(caller)
+        if self._kept and self._kept.lacks_taint:
+            await self._kept.save(caller)
         transaction.save_reads = None
         transaction.unfinished.discard(self)
         if self._paused:
@@ -393,7 +385,7 @@ class Run:
                     # An update may have answered in a task's place, and a fork may never reach that task.
                     transaction.memo.unfinished.dismiss_waiting(stamp.run)
         elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
-            stamp = await self._continue(thread, origin, caller)
+            stamp = await self._continue(origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
             if stamp.run in transaction.memo.paused:
@@ -418,7 +410,7 @@ class Run:
                 await thread.drop_answer(caller)
         # An invalid answer raises before the saga is taken over, so that its question stays open.
         answers = answers_in(self.input, origin.interrupts) if isinstance(self.input, Command) else []
-        stamp = await self._continue(thread, origin, caller)
+        stamp = await self._continue(origin, caller)
         await self._check_nodes(thread, origin.config, caller)
         for answer in answers:
             for entry in self.transaction.memo.entries:
@@ -430,13 +422,13 @@ class Run:
             self.input = without_stale_answers(self.input, origin.interrupts)
         return stamp
 
-    async def _continue(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
+    async def _continue(self, origin: Origin, caller: Caller) -> Stamp:
         transaction, stamp = self.transaction, origin.stamp
         self._root.name = stamp.run
         self.watcher.endings.continues = True
         if stamp.saga != transaction.remote.id:
             stamp = await resume(transaction, origin)
-        await self._load_reads(thread, caller)
+        await self._load_ids(caller)
         return stamp
 
 

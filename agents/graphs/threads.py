@@ -14,7 +14,7 @@ from typing import Any, Self, cast
 from langchain_core.messages import RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, empty_checkpoint
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder, Pregel
@@ -65,12 +65,6 @@ WRITER = "countermand_rollback"
 
 MERGED = "countermand_merged"
 """The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
-
-_TAINTED = "countermand_tainted"
-"""The namespace of an empty checkpoint that marks a thread as having read untrusted text."""
-
-_IDS = "countermand_ids_"
-"""Precedes a run's name in the namespace of the checkpoints that keep the ids which its tools have returned."""
 
 REMEMBERED = 50
 """How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
@@ -247,32 +241,6 @@ class Thread:
         """Remove the answer without an id from the checkpoint that the run starts from."""
         start = replace(self, checkpoint_id=self.start).config
         await caller.call(self.saver.put_writes, self.saver.aput_writes, start, NO_ANSWER, NO_TASK)
-
-    async def keep_ids(self, run: str, ids: dict[str, list[str]], caller: Caller) -> None:
-        """Store the ids that a run's tools have returned. The messages lack those of subagents and of plain code."""
-        checkpoint = empty_checkpoint()
-        checkpoint["channel_values"] = {"ids": ids}
-        versions = checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
-        await caller.call(self.saver.put, self.saver.aput, self._at(_IDS + run), checkpoint, {"step": -1}, versions)
-
-    async def kept_ids(self, run: str, caller: Caller) -> dict[str, list[str]] | None:
-        """Read what ``keep_ids`` has stored last for a run."""
-        saved = await self.read(self._at(_IDS + run), caller)
-        return saved.checkpoint["channel_values"]["ids"] if saved else None
-
-    async def is_tainted(self, caller: Caller) -> bool:
-        """Whether a run on any branch of the thread has read untrusted text."""
-        return await self.read(self._at(_TAINTED), caller) is not None
-
-    async def taint(self, caller: Caller) -> None:
-        """Mark the thread as having read untrusted text.
-
-        Its messages are no reliable record of that: a summary drops the read, and a subagent's is never among them.
-        """
-        await caller.call(self.saver.put, self.saver.aput, self._at(_TAINTED), empty_checkpoint(), {"step": -1}, {})
-
-    def _at(self, namespace: str) -> RunnableConfig:
-        return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace}}
 
     async def state(self, caller: Caller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""

@@ -122,7 +122,10 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-CLOSEST_TO_LANGGRAPH = "wrap handled_failures run_approvals run_resumes run_trust served_graphs model_calls tool_shapes"
+CLOSEST_TO_LANGGRAPH = (
+    "wrap handled_failures run_approvals run_resumes run_trust served_graphs model_calls tool_shapes "
+    "unfinished_runs remembered_reads"
+)
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 
@@ -132,8 +135,9 @@ def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: 
     environment.install("--no-deps", "--editable", ROOT, "--editable", ROOT / "examples" / "order_desk")
     assert "langgraph==1.2.0\n" in uv("pip", "freeze", "--python", environment.folder)
     tests = ROOT / "tests" / "integration" / "application"
-    # Old releases warn about each other. One file needs FastMCP, which would raise most floors.
-    options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", f"--ignore={tests / 'test_typed_tools.py'}")
+    # Old releases warn about each other. Two files need FastMCP or providers' clients, which would raise most floors.
+    ignored = [f"--ignore={tests / name}" for name in ("test_typed_tools.py", "test_malformed_calls.py")]
+    options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", *ignored)
     chosen = [tests] if full else [tests / f"test_{subject}.py" for subject in CLOSEST_TO_LANGGRAPH.split()]
 
     ran = environment.python("-m", "pytest", "-q", *options, *chosen)

@@ -123,6 +123,19 @@ def test_a_nodes_own_questions_and_its_approvals_get_their_own_answers(sagas: Co
     assert (desk.made, desk.cancelled) == (["seat", "room"], [])
 
 
+def test_an_answer_that_names_neither_of_two_questions_loses_nothing(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+    agent = sagas.wrap(desk.agent("book:seat book:room", checkpointer=InMemorySaver()))
+    questions = agent.invoke(GO, THREAD)["__interrupt__"]
+
+    with pytest.raises(ValueError, match="waits for 2 answers"):
+        agent.invoke(_decide("approve"), THREAD)
+    assert desk.made == []
+    agent.invoke(Command(resume={question.id: _decide("approve").resume for question in questions}), THREAD)
+
+    assert desk.booked == ["room", "seat"]
+
+
 async def test_a_rejection_in_the_inbox_is_final(sagas: Countermand, temporal_local: Client) -> None:
     desk = Desk(approval="always")
 

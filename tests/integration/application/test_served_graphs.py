@@ -8,18 +8,30 @@ from pathlib import Path
 from typing import Annotated, Any, NotRequired
 
 import pytest
+from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, AnyMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
-from countermand import Conversation, Countermand, CountermandError, IdempotencyError, Policy, Principal, Team, Trust
+from countermand import (
+    Conversation,
+    Countermand,
+    CountermandError,
+    IdempotencyError,
+    Policy,
+    Principal,
+    Team,
+    Trust,
+    compensable,
+    read_only,
+)
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
-from tests.support.own_graphs import Desk, chain
+from tests.support.own_graphs import Desk, asks, chain, says
 
 
 class Trip(MessagesState):
@@ -152,6 +164,46 @@ async def test_an_interrupt_is_answered_without_a_second_effect(sagas: Counterma
     await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True, reason="hotel"))
 
     assert desk.made == desk.booked == ["flight", "hotel"]
+
+
+async def test_a_turn_whose_waiting_node_is_gone_does_not_commit(sagas: Countermand, desk: Desk) -> None:
+    def ask(_state: MessagesState) -> None:
+        # What a release does while the turn waits.
+        del graph.nodes["node1"]
+        interrupt("Shall I?")
+
+    graph = chain(desk.agent("book:flight"), ask, desk.agent("book:hotel"))
+    chat = sagas.chat(serve(sagas, graph))
+
+    turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True))
+
+    assert (turn.ending, desk.made, desk.booked) == ("compensated", ["flight"], [])
+
+
+@pytest.mark.parametrize(("card", "paid"), [("mine", ["mine"]), ("anothers", [])])
+async def test_a_turns_next_run_knows_the_ids_that_its_last_has_read(
+    sagas: Countermand, desk: Desk, card: str, paid: list[str]
+) -> None:
+    @read_only
+    def get_wallet() -> dict[str, str]:
+        return {"card_id": "mine"}
+
+    @compensable(undo=desk.cancel)
+    def pay(card_id: str) -> object:
+        return desk.reserve(card_id)
+
+    def read(_state: MessagesState) -> None:
+        get_wallet()
+
+    def ask(_state: MessagesState) -> None:
+        interrupt("Shall I?")
+
+    paying = create_agent(says(asks("pay", card_id=card), "Done."), [pay])
+    chat = sagas.chat(serve(sagas, chain(read, ask, paying)))
+
+    await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True))
+
+    assert desk.made == paid
 
 
 async def test_a_run_that_stays_at_a_breakpoint_does_not_commit(sagas: Countermand, desk: Desk) -> None:

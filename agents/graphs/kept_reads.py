@@ -1,0 +1,82 @@
+"""Keeps what the policy has learned from a run's reads in the thread's checkpointer, so that it survives a crash.
+
+A thread's messages are no complete record of that. Say a subagent reads a web page, and the process dies. The next
+process finds only the subagent's summary, and would let an effect pass without the approval that untrusted text
+requires. In the same way it would not know that tools return card ids, and would let a guessed one pass.
+
+So both are stored before the graph gets the read's result, as checkpoints in namespaces of their own. This needs no
+saga, and no request to Temporal.
+"""
+
+import asyncio
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.transaction import Transaction, logger
+from countermand.agents.graphs.endings import GraphRun
+from countermand.agents.graphs.threads import Thread
+
+_TAINTED = "countermand_tainted"
+"""The namespace of an empty checkpoint that marks a thread as having read untrusted text, on any branch."""
+
+_IDS = "countermand_ids_"
+"""Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned."""
+
+
+class KeptReads:
+    """The stored reads of one run.
+
+    Attributes:
+        knows_taint: Whether later runs will learn of the taint without another write.
+    """
+
+    def __init__(self, thread: Thread, transaction: Transaction, run: GraphRun) -> None:
+        # A served run's saga passes the taint on to its session.
+        self.knows_taint = transaction.served is not None
+        self._thread = thread
+        self._transaction = transaction
+        self._run = run
+        self._writing = asyncio.Lock()
+
+    @property
+    def lacks_taint(self) -> bool:
+        """Whether the run has read untrusted text, and later runs would not know."""
+        return self._transaction.reads.is_tainted and not self.knows_taint
+
+    async def is_tainted(self, caller: Caller) -> bool:
+        """Whether a run on any branch of the thread has read untrusted text."""
+        return await self._thread.read(self._at(_TAINTED), caller) is not None
+
+    async def load_ids(self, caller: Caller) -> None:
+        """Restore the ids that the run had read before it was paused or lost."""
+        if saved := await self._thread.read(self._at(_IDS + self._run.name), caller):
+            self._transaction.reads.load_ids(saved.checkpoint["channel_values"]["ids"])
+
+    async def save(self, caller: Caller) -> None:
+        """Store what is new. If that fails, so does the transaction."""
+        reads = self._transaction.reads
+        # In turns, so that the newest checkpoint has all ids.
+        async with self._writing:
+            try:
+                if self.lacks_taint:
+                    await self._put(_TAINTED, empty_checkpoint(), caller)
+                    self.knows_taint = True
+                if reads.has_new_ids:
+                    checkpoint = empty_checkpoint()
+                    checkpoint["channel_values"] = {"ids": reads.dump_ids()}
+                    checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
+                    await self._put(_IDS + self._run.name, checkpoint, caller)
+            except NotImplementedError:
+                logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
+                reads.has_new_ids = True
+            except Exception as problem:  # noqa: BLE001 - raised after the rollback
+                self._transaction.fail(problem)
+
+    async def _put(self, namespace: str, checkpoint: Checkpoint, caller: Caller) -> None:
+        saver, versions = self._thread.saver, checkpoint["channel_versions"]
+        await caller.call(saver.put, saver.aput, self._at(namespace), checkpoint, {"step": -1}, versions)
+
+    def _at(self, namespace: str) -> RunnableConfig:
+        return {"configurable": {"thread_id": self._thread.id, "checkpoint_ns": namespace}}
