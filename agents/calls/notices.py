@@ -12,7 +12,7 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import parse_key
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import Compensation, SagaReport, SagaState, was_revoked
+from countermand.saga.model.reports import Compensation, SagaReport, SagaState, only_watches, was_revoked
 from countermand.saga.model.types import JsonObject
 
 _LONGEST_CALL = 160
@@ -40,7 +40,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
     ending = {
         SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
         SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
-        SagaState.COMPENSATING: f"Still being undone: {left}.",
+        SagaState.COMPENSATING: f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}.",
     }
     which = "An earlier" if earlier or was_revoked(report) else "This"
     ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"

@@ -38,7 +38,7 @@ from countermand.saga.model.reports import Cause, CauseKind, PendingStep, Residu
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import settled
+from countermand.saga.recovery.residuals import settled_or_watching
 
 _Unsent = tuple[ModelDecision, JsonObject | None, str]
 """A decision, the usage that its answer reports, and the ``provider:model`` by which that is priced."""
@@ -362,7 +362,7 @@ class RemoteSaga:
             await recover(client, self.id, self._engine.options)
             await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
         else:
-            await settled(client, report)
+            await settled_or_watching(client, report)
 
     def _forget(self) -> None:
         self._engine.activities.forget(self.id)

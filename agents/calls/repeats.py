@@ -151,6 +151,13 @@ def _as_residual(step: StepReport) -> Residual:
     return Residual(step_no=step.no, key=step.key, tool=step.tool, message=message, status=status)
 
 
+def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
+    """Whether the call of a residual may be made again. Without a key, a watch could undo the new call's effect."""
+    if residual.status is ResidualStatus.WATCHING:
+        return tool is not None and tool.undo is not None and tool.undoes_by_key
+    return residual.status is ResidualStatus.SECOND_CHECK
+
+
 @dataclass
 class Remains:
     """The effects that a thread has left behind. A model that tries again would make them a second time.
@@ -168,7 +175,8 @@ class Remains:
         for saga_id in saga_ids:
             with suppress(SagaNotFound):
                 saga = await read_saga(client, saga_id)
-                left = {each.key for each in saga.residuals if each.status is not ResidualStatus.SECOND_CHECK}
+                tools = await tools_for(client, saga_id)
+                left = {each.key for each in saga.residuals if not _can_be_repeated(each, tools.find(each.tool))}
                 self.calls += [step for step in saga.steps if step.call.step_key in left]
         self.tools.update(step.tool for step in self.calls)
 

@@ -20,7 +20,7 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, undid_nothing
+from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, only_watches, undid_nothing
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.model.usage import Usage
@@ -168,6 +168,8 @@ def _outcome(report: SagaReport) -> tuple[str, str]:
     why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
     cause = as_one_line(why).rstrip(".")
     left = "; ".join(residual.for_customer().message for residual in report.residuals)
+    if only_watches(report):
+        return f"Rolling back: {cause}. Not final yet: {left}.", ""
     if report.state is SagaState.COMPENSATING:
         return f"Rolling back: {cause}. Still under way: {left}.", ""
     if report.state is SagaState.NEEDS_ATTENTION:

@@ -40,7 +40,7 @@ _FIXES = {
     "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or list it in Countermand()",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
-    Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, for a second check",
+    Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
     Fault.KILL: "{}: its undo needs what only the calling process has: declare record=, or list it in undo_context=",
     Fault.FAILING_UNDO: "{}: its undo is not repeatable: make a second undo of the same call do nothing",
     Fault.REPEATED_REQUEST: "{}: send the idempotency_key to the provider, or declare Guarantees(idempotent=False)",
@@ -181,7 +181,7 @@ class _Run:
                 await saga.cancel(reason="the conversation has left it open")
             with suppress(WorkflowFailureError):
                 await saga.result()
-            self.reports[saga_id] = await final_report(self.client, saga_id, self._patience())
+            self.reports[saga_id] = await self._final_report(saga_id)
         return new
 
     async def revoke(self, saga_ids: Sequence[str]) -> None:
@@ -190,7 +190,7 @@ class _Run:
             if self.reports[saga_id].state is SagaState.COMMITTED:
                 with suppress(NotRevocable):  # It has only irreversible steps.
                     report = await self.sagas.arevoke(saga_id, by="check", reason="the check's run has ended")
-                    self.reports[saga_id] = await final_report(self.client, report, self._patience())
+                    self.reports[saga_id] = await self._final_report(report)
 
     def left(self) -> list[tuple[Write, Residual]]:
         """The effects that the sagas have left to a person, newest first."""
@@ -198,8 +198,7 @@ class _Run:
         return [
             (write, residual)
             for write in reversed(self.injector.writes)
-            if (residual := residuals.get(write.call.step_key))
-            and not (write.is_irreversible and residual.status is ResidualStatus.IN_EFFECT)
+            if (residual := residuals.get(write.call.step_key)) and not _is_expected(write, residual)
         ]
 
     def final_paths(self) -> set[str]:
@@ -216,8 +215,15 @@ class _Run:
         remains, fix = _shown(harmed, expected, found), next(iter(fixes), _FIXES["outside"])
         return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
 
-    def _patience(self) -> float:
-        return max(write.tool.late_window.total_seconds() for write in self.injector.writes)
+    async def _final_report(self, saga: SagaReport | str) -> SagaReport:
+        patience = max(write.tool.lag_window.total_seconds() for write in self.injector.writes)
+        # An injected late request lands before the first check, so the rest of a watch can show nothing new.
+        return await final_report(self.client, saga, patience, checked=True)
+
+
+def _is_expected(write: Write, residual: Residual) -> bool:
+    """Whether a residual is no gap. An irreversible call has landed here, so a watch means that its probe misses it."""
+    return residual.status is (ResidualStatus.IN_EFFECT if write.is_irreversible else ResidualStatus.WATCHING)
 
 
 @dataclass

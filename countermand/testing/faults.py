@@ -240,7 +240,7 @@ class FaultInjector(ToolInterceptor):
     async def _undo(self, step: UndoInput, run: Callable[[], Awaitable[object]]) -> object:
         if (write := self._find(step.call)) is None:
             return await run()
-        if write is self.target and self._early_undo and not step.second_check:
+        if write is self.target and self._early_undo and step.check is None:
             if error := self._early_undo.exception():
                 raise failure(getattr(error, "message", repr(error)))
             return self._early_undo.result()

@@ -40,7 +40,7 @@ from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Frozen, JsonObject, Principal
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.recovery.residuals import settled
+from countermand.saga.recovery.residuals import settled_or_watching
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.isolation import isolated
 from countermand.testing.servers import DEADLINE
@@ -299,9 +299,11 @@ async def playing(sagas: Countermand, interceptor: Interceptor) -> AsyncGenerato
         await asyncio.to_thread(stack.close)
 
 
-async def final_report(client: Client, report: SagaReport | str, patience: float = 0) -> SagaReport:
-    """Return a saga's report once its rollback has ended, or the earlier report after ``DEADLINE + patience`` s."""
+async def final_report(
+    client: Client, report: SagaReport | str, patience: float = 0, *, checked: bool = False
+) -> SagaReport:
+    """Return a saga's report as ``settled_or_watching`` does, or the earlier one after ``DEADLINE + patience`` s."""
     report = (await read_saga(client, report)).as_report() if isinstance(report, str) else report
     with suppress(TimeoutError):
-        return await asyncio.wait_for(settled(client, report), DEADLINE + patience)
+        return await asyncio.wait_for(settled_or_watching(client, report, checked=checked), DEADLINE + patience)
     return report

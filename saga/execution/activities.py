@@ -215,7 +215,7 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
         async with _attempt():
-            if step.second_check and attempts.may_still_land(step.call):
+            if step.is_last_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
                 return await _undo_step(step, served, watcher)
@@ -237,12 +237,13 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         stored, result = step.args, step.result
         if step.left_out is not None:
             stored, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
-        args, call, again = _recorded_args(tool, stored), _this_attempt(step.call), step.second_check
+        args = _recorded_args(tool, stored)
+        call = _this_attempt(step.call)
         if result is None:
-            undo = partial(undo_on_evidence, tool, tool.undo, call, args, second_check=again)
+            undo = partial(undo_on_evidence, tool, tool.undo, call, args, is_check=step.check is not None)
         else:
             undo = partial(tool.undo, call, args, _readable_result(tool, result))
-        undone = await verified_undo(tool, undo, call, args, answered=result is not None, second_check=again)
+        undone = await verified_undo(tool, undo, call, args, answered=result is not None, last_check=step.is_last_check)
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
 
 
@@ -282,7 +283,7 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
-            return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
+            return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
         try:
             result = None if probed.result is None else result_payload(tool, probed.result)
         except Unrecordable:

@@ -147,8 +147,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
 def _undo_input(step: Step, attempt: int, *, spent: bool) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
-    second_check = step.first_undo is not None
-    if second_check and (step.tool.undoes_by_key or step.tool.probe):
+    if step.check is not None and (step.tool.undoes_by_key or step.tool.probe):
         # A late attempt may have created another resource than the result names.
         left_out = given.left_out and given.left_out.model_copy(update={"result": None})
         given = given.model_copy(update={"result": None, "left_out": left_out})
@@ -159,7 +158,7 @@ def _undo_input(step: Step, attempt: int, *, spent: bool) -> UndoInput:
         args=given.args | {"spent": True} if spent else given.args,
         result=given.result,
         left_out=given.left_out,
-        second_check=second_check,
+        check=step.check,
     )
 
 
@@ -176,7 +175,7 @@ async def call_undo(step: Step, *, attempt: int | None = None, spent: bool = Fal
         step.tool.undo_name or step.tool.name,
         _undo_input(step, attempt or 1, spent=spent),
         result_type=UndoOutput,
-        activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
+        activity_id=f"{STEP}{step.no}:undo" + (":check" if step.check else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",
         start_to_close_timeout=step.tool.undo_timeout,
         schedule_to_close_timeout=None if attempt else step.tool.undo_timeout + _CALLER_WAITS,
@@ -239,7 +238,8 @@ class LateAttempts:
             accepted = not ended.cancelled() and isinstance(ended.exception(), StillPending)
             if loop.time() > late_after and not accepted:
                 # The saga counts the window from when it gave the attempt up, which may have been long before its end.
-                loop.call_later(tool.late_window.total_seconds(), self._attempts.pop, ended)
+                window = tool.late_window if _got_no_answer(ended) else tool.lag_window
+                loop.call_later(window.total_seconds(), self._attempts.pop, ended)
             else:
                 del self._attempts[ended]
 
@@ -257,6 +257,11 @@ class LateAttempts:
             report.add_done_callback(self._reports.discard)
             await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)
             raise
+
+
+def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
+    """Whether an attempt has ended with neither a result nor a refusal, so that its request may be on its way."""
+    return attempt.cancelled() or not isinstance(attempt.exception(), ToolRefused | None)
 
 
 async def in_thread(function: Callable[[], T]) -> T:

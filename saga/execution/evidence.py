@@ -41,7 +41,7 @@ async def verified_undo(
     args: BaseModel,
     *,
     answered: bool,
-    second_check: bool,
+    last_check: bool,
 ) -> UndoOutput:
     """Run an undo, and ask the tool's probe whether the effect is gone.
 
@@ -51,12 +51,12 @@ async def verified_undo(
         call: The undo's context.
         args: The call's arguments.
         answered: Whether the call has returned, and so is known to have had its effect.
-        second_check: Whether the time has passed in which an effect can be hidden.
+        last_check: Whether the time has passed in which an effect can be hidden.
 
     Raises:
         ToolUnavailable: The probe still finds the effect.
     """
-    may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or second_check)
+    may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or last_check)
     # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
     was_visible, patience = None, tool.undo_timeout.total_seconds() / 2
     with suppress(Exception):
@@ -65,13 +65,13 @@ async def verified_undo(
     undone = await undo()
     output = UndoOutput(effective=undone.effective, detail=undone.detail)
     doubtful = output.model_copy(update={"evidence": "doubtful"})
-    if not (answered or undone.effective or tool.fenced or second_check):
-        # Not repeated now: the second check has a new key for an effect that has arrived meanwhile.
+    if not (answered or undone.effective or tool.fenced or last_check):
+        # Not repeated now: the next check has a new key for an effect that has arrived meanwhile.
         # A call with a reference is no presumed refusal: its provider has said how it ended, or it gets that check.
         return doubtful if was_visible or (may_be_hidden and tool.probe and call.reference is None) else output
     found, pause = await _finds(tool, call, args), _FIRST_PAUSE
     # Not repeated at once: the provider may only be slow to show that the undo has worked.
-    left = min(tool.late_window.total_seconds(), patience)
+    left = min(tool.lag_window.total_seconds(), patience)
     while found and undone.effective and call.attempt == 1 and left > 0:
         await asyncio.sleep(min(pause, left))
         found, left, pause = await _finds(tool, call, args), left - pause, 2 * pause
@@ -94,9 +94,7 @@ async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | No
     return None if probed is None or probed.answer is ProbeAnswer.UNKNOWN else probed.answer is ProbeAnswer.LANDED
 
 
-async def undo_on_evidence(
-    tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, second_check: bool
-) -> Undone:
+async def undo_on_evidence(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
     """Undo a call that has no result, if a key, a reference or the probe identifies the effect.
 
     An undo by its arguments alone could hit another party's effect.
@@ -107,7 +105,7 @@ async def undo_on_evidence(
     """
     may_finish_later = call.reference is not None and call.undo_reference is None and not tool.fenced
     if tool.undoes_without_result(call) and not (may_finish_later and tool.probe):
-        if second_check and call.undo_reference is None and await _is_pending(tool, call, args):
+        if is_check and call.undo_reference is None and await _is_pending(tool, call, args):
             # The answer that said so was lost, and the first undo has not stopped it.
             return await _withdraw(tool, undo, call, args)
         return await undo(call, args, None)
@@ -116,9 +114,9 @@ async def undo_on_evidence(
     except StillPending as accepted:
         return await _withdraw(tool, undo, call.model_copy(update={"reference": accepted.pending.reference}), args)
     if probed.answer is ProbeAnswer.LANDED:
-        undo_found = partial(_undo_finished, tool, undo) if may_finish_later and not second_check else undo
+        undo_found = partial(_undo_finished, tool, undo) if may_finish_later and not is_check else undo
         return await undo_found(call, args, probed.result)
-    if may_finish_later and not (probed.failure or second_check):
+    if may_finish_later and not (probed.failure or is_check):
         # A probe may find a pending call only once it has finished.
         return await _withdraw(tool, undo, call, args)
     return await undo(call, args, None) if tool.undoes_by_key or call.undo_reference else _NEVER_LANDED

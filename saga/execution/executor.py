@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from datetime import timedelta
 
 from pydantic import BaseModel
 from temporalio import workflow
@@ -17,7 +16,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import StepRunner, ask_probe
 from countermand.saga.execution.undo import (
     await_undo,
-    check_again,
+    check_inline,
     residuals_of,
     rollback_state,
     undo_step,
@@ -236,8 +235,12 @@ class Executor:
             raise self._ledger.fail(conflict)
         # After a failure it stops: the rollback that follows retries that undo before it undoes earlier steps.
         await uninterrupted(go_back(self._ledger, step_no))
-        if any(step.compensation is not Compensation.NONE and not step.settled for step in self.steps[step_no:]):
-            raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} failed"))
+        left = [
+            step for step in self.steps[step_no:] if step.compensation is not Compensation.NONE and not step.settled
+        ]
+        if left:
+            why = "can't wait for a late request" if all(step.awaits_check for step in left) else "failed"
+            raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} {why}"))
         # A cancel that arrived meanwhile is delivered only once.
         self.check_open()
 
@@ -364,24 +367,30 @@ async def roll_back(ledger: Ledger) -> None:
     ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
     for step in ledger.steps:
         # A probe would take a call that is partly done for a complete one.
-        if step.irreversible and step.outcome is Outcome.UNKNOWN and not step.partly_done:
+        if step.irreversible and step.outcome is Outcome.UNKNOWN and not (step.partly_done or step.watched_since):
             await ask_probe(step)
             step.wait = None
     in_effect = [step for step in ledger.steps if step.may_be_in_effect]
     if not ledger.pivoted:
         await undo_all_steps(ledger)
-    elif ledger.options.heal_for and all(_awaits_probe(step) for step in in_effect if step.irreversible):
+    elif all(_awaits_probe(step, ledger) for step in in_effect if step.irreversible):
         # ``probe_pivot`` finds out whether these undos may run.
         for step in in_effect:
             step.compensation = Compensation.PENDING
         ledger.enter(SagaState.COMPENSATING)
     else:
+        for step in in_effect:
+            if step.irreversible and step.watched_since:
+                # Nothing is undone either way, but no person has to find out whether this call landed.
+                step.compensation = Compensation.PENDING
         ledger.enter(SagaState.NEEDS_ATTENTION if orphans or _incomplete(ledger) else SagaState.COMMITTED)
 
 
-def _awaits_probe(step: Step) -> bool:
-    """Whether a call's outcome is unknown only because its probe is unavailable. Never true of a pending call."""
-    return step.outcome is Outcome.UNKNOWN and step.probe_unavailable and step.call.reference is None
+def _awaits_probe(step: Step, ledger: Ledger) -> bool:
+    """Whether a later probe can still tell a call's outcome. Never true of a pending call."""
+    if step.outcome is not Outcome.UNKNOWN or step.call.reference is not None:
+        return False
+    return step.watched_since is not None or (step.probe_unavailable and bool(ledger.options.heal_for))
 
 
 async def undo_all_steps(ledger: Ledger) -> None:
@@ -396,14 +405,13 @@ async def undo_all_steps(ledger: Ledger) -> None:
 async def go_back(ledger: Ledger, step_no: int) -> None:
     """Undo the steps after a savepoint, up to the first failure.
 
-    Also runs the second checks: later, they could mistake a repeated call's effect for a late one.
+    Also runs their checks: later, they could mistake a repeated call's effect for a late one.
     """
     await undo_steps_after(ledger, step_no, stop_at_failure=True)
-    later, waited = ledger.steps[step_no:], timedelta()
+    later = ledger.steps[step_no:]
     for step in reversed(later):
-        if step.awaits_second_check and not any(other.may_be_in_effect for other in later):
-            await check_again(ledger, step, waited=waited)
-            waited = max(waited, step.tool.late_window)
+        if not any(other.may_be_in_effect for other in later):
+            await check_inline(ledger, step)
 
 
 async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""Finishes a rollback after its caller got an answer: retries undos, makes second checks, and waits for operators."""
+"""Finishes a rollback after its caller got an answer: retries undos, watches for late effects, awaits operators."""
 
 import asyncio
 from collections.abc import Sequence
@@ -50,7 +50,7 @@ SLOW_AFTER = timedelta(minutes=5)
 """A rollback that still retries an undo after this time is slow."""
 
 SLOW = "countermand.slow"
-"""The memo key that is set while a rollback is slow. An undo that is pending at its provider does not count."""
+"""The memo key that is set while a rollback is slow. A pending undo, or a mere watch, does not count."""
 
 _WHY = {ResidualStatus.IN_DOUBT: "is in doubt", ResidualStatus.FAILED: "could not be undone"}
 
@@ -161,8 +161,7 @@ class ResidualsWorkflow:
     async def _alert_if_slow(self) -> None:
         def retried() -> list[Step]:
             waiting = waiting_undos(self._steps)
-            due = [step for step in self._held if step.compensation is Compensation.PENDING and step not in waiting]
-            return [step for step in due if step.wait is None]
+            return [step for step in self._held if step.is_retried and step not in waiting]
 
         while True:
             await workflow.wait_condition(lambda: bool(retried()))
@@ -192,7 +191,7 @@ class ResidualsWorkflow:
                     return
 
     def _due(self) -> list[Step]:
-        """Return the steps whose undo or second check can begin now, at most one per step number (the activity id)."""
+        """Return the steps whose undo or check can begin now, at most one per step number (the activity id)."""
         if self._deciding.locked():
             return []
         waiting = waiting_undos(self._steps)
@@ -200,7 +199,7 @@ class ResidualsWorkflow:
         return [step for no, step in reversed(due.items()) if no not in self._undos]
 
     def _start_undo(self, step: Step) -> None:
-        undo = check_again if step.awaits_second_check else undo_step
+        undo = check_again if step.awaits_check else undo_step
         attempt = probe_pivot(self._ledger, step) if step.irreversible else undo(self._ledger, step, healing=True)
         self._undos[step.no] = asyncio.create_task(attempt)
         self._undos[step.no].add_done_callback(lambda _: self._undos.pop(step.no))
@@ -267,7 +266,7 @@ class ResidualsWorkflow:
                     return str(step.wait.pending) if step.wait else retried
                 if step.may_be_in_effect:
                     return f"the undo failed again: {step.undo_error}"
-                return "undone" if step.settled else "undone; its second check is still to come"
+                return "undone" if step.settled else "undone; it will be checked again"
             case Choice.DONE_BY_HAND:
                 step.compensation, step.stray_attempt, step.evidence = Compensation.DONE, False, "returned"
                 return "done by hand"
@@ -313,7 +312,9 @@ class ResidualsWorkflow:
             same = (step.call.step_key, step.tool.name)
             known = next((other for other in self._steps if (other.call.step_key, other.tool.name) == same), None)
             if known is not None:
-                if known in self._open() and step.compensation is Compensation.NONE:
+                # A watch that starts again would forget under which key a check has had its effect.
+                is_behind = step.awaits_check and known.check is not None
+                if known in self._open() and (step.compensation is Compensation.NONE or is_behind):
                     continue
                 if known.no in self._undos:
                     self._undos[known.no].cancel()

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import Evidence, StepOutput
+from countermand.saga.model.activity_inputs import Check, Evidence, StepOutput
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.pending import Delivery, Pending
 from countermand.saga.model.reports import (
@@ -26,7 +26,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext
 from countermand.saga.model.values import load
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, as_time
 
 _CHECKS = 60
 """Pauses grow to at most 1/60 of the wait. A check adds 11 events, so no wait adds 1,000 to the history."""
@@ -35,6 +35,11 @@ _WAIT_EVENTS, _WAIT_BYTES = 5_000, 5_000_000
 """Pauses grow tenfold whenever the history has grown by this much, which leaves it room for the undos."""
 
 _SHORTEST_PAUSE, _LONGEST_PAUSE = timedelta(seconds=0.5), timedelta(minutes=5)
+
+_FIRST_CHECK_AFTER = timedelta(seconds=5)
+"""Each later check doubles the time of the watch: a five-minute watch has seven, and one of a day has sixteen."""
+
+_AT_ONCE = timedelta(milliseconds=1)
 
 _HEALING_EVENTS, _HEALING_BYTES = 4_000, 4_000_000
 """Pauses double whenever the history has grown by this much, which keeps it within Temporal's limits."""
@@ -121,7 +126,8 @@ class Step:
         stopped: The rollback has stopped the call, and undoes it next.
         withdrawn: Its client has stopped this call alone.
         healing: The schedule of its undo's background retries, while they go on.
-        first_undo: How the first undo ended, once the second check has begun.
+        check: The latest check that has begun since its undo.
+        watched_since: When the wait for an effect that comes late, or is hidden, began.
         failed_undo: The time of an earlier undo that the provider later reverted.
         left_out: The digests of arguments and result, where the step was handed over without them.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
@@ -149,7 +155,8 @@ class Step:
     result: JsonObject | None = None
     failure: Cause | None = None
     compensation: Compensation = Compensation.NONE
-    first_undo: Compensation | None = None
+    check: Check | None = None
+    watched_since: datetime | None = None
     undo_no: int | None = None
     undo_error: str = ""
     healing: Healing | None = None
@@ -190,7 +197,8 @@ class Step:
             result=recorded.result,
             compensation=recorded.compensation,
             evidence=recorded.evidence,
-            first_undo=recorded.first_undo,
+            check=recorded.check,
+            watched_since=recorded.watched_since,
             undo_no=recorded.undo_no,
             undo_error=recorded.message,
             failed_undo=recorded.failed_undo,
@@ -211,7 +219,8 @@ class Step:
             compensation=self.compensation,
             undo_no=self.undo_no,
             evidence=self.evidence,
-            first_undo=self.first_undo,
+            check=self.check,
+            watched_since=self.watched_since,
             message=self.undo_error,
             failed_undo=self.failed_undo,
             left_out=self.left_out,
@@ -237,7 +246,7 @@ class Step:
         It changes only where an earlier undo found nothing or was reverted, since a provider would repeat that answer.
         After an undo that had its effect, another key could refund twice.
         """
-        key = f"{self.call.step_key}:undo" + (":again" if self.first_undo is Compensation.NOOP else "")
+        key = f"{self.call.step_key}:undo" + (self.check.key_suffix if self.check else "")
         return f"{key}:{self.failed_undo.isoformat()}" if self.failed_undo else key
 
     @property
@@ -261,21 +270,62 @@ class Step:
         )
 
     @property
-    def awaits_second_check(self) -> bool:
-        """True if the step was undone, but an attempt may still arrive, or its effect may not be visible yet."""
-        if self.evidence == "doubtful" and self.compensation in {Compensation.DONE, Compensation.NOOP}:
-            return self.first_undo is None
-        if not self.stray_attempt or self.tool.fenced or self.first_undo is not None:
+    def was_undone(self) -> bool:
+        """True if its undo, or one of the checks since, has had an effect."""
+        return self.compensation is Compensation.DONE or (self.check is not None and self.check.was_undone)
+
+    @property
+    def may_land_late(self) -> bool:
+        """True if an attempt got no answer, and nothing but time can show that it will not take effect."""
+        if not self.stray_attempt or self.tool.fenced:
             return False
-        if not self.tool.repeatable and not self.tool.undoes_by_key:
-            # It had one attempt. If that was found, no other can arrive.
-            return self.compensation is Compensation.NOOP and self.outcome is Outcome.UNKNOWN
-        return self.compensation in {Compensation.DONE, Compensation.NOOP}
+        if self.tool.repeatable or self.tool.undoes_by_key:
+            return True
+        # It had one attempt. If that was found, no other can arrive.
+        return self.outcome is Outcome.UNKNOWN and not self.was_undone
+
+    @property
+    def window(self) -> timedelta:
+        """For how long finding no effect proves nothing."""
+        return self.tool.late_window if self.may_land_late else self.tool.lag_window
+
+    @property
+    def awaits_check(self) -> bool:
+        """True if the step was undone, but an attempt may still arrive, or its effect may not be visible yet."""
+        if self.compensation not in {Compensation.DONE, Compensation.NOOP}:
+            return False
+        if self.check is not None and self.check.is_last:
+            return False
+        return self.may_land_late or self.evidence == "doubtful"
+
+    @property
+    def is_being_checked(self) -> bool:
+        """True if the undo that is under way is a check."""
+        return self.check is not None and self.compensation is Compensation.PENDING
+
+    @property
+    def is_watched(self) -> bool:
+        """True if no effect is known to remain, and the saga only looks out for a late request."""
+        if self.irreversible:
+            return self.compensation is Compensation.PENDING and self.watched_since is not None and not self.healing
+        return self.may_land_late and self.wait is None and (self.awaits_check or self.is_being_checked)
+
+    @property
+    def can_be_checked_inline(self) -> bool:
+        """Whether a saga that continues waits for the step's checks: for minutes only if its tool declares them."""
+        return not self.may_land_late or self.tool.guarantees.late_calls_within is not None
+
+    @property
+    def is_retried(self) -> bool:
+        """True if its undo or probe is under way, other than as a look for a late request that has not failed."""
+        if self.compensation is not Compensation.PENDING or self.wait is not None:
+            return False
+        return not self.is_watched or (self.healing is not None and self.healing.attempts > 1)
 
     @property
     def settled(self) -> bool:
         """True if the step is known to have no effect, now or later."""
-        return not self.may_be_in_effect and not self.awaits_second_check
+        return not self.may_be_in_effect and not self.awaits_check
 
     @property
     def verified(self) -> bool:
@@ -298,6 +348,28 @@ class Step:
         answered = self.result is not None or bool(self.left_out and self.left_out.result)
         identified = answered or self.tool.undoes_without_result(self.call) or self.tool.probe is not None
         return self.outcome is Outcome.UNKNOWN and not identified
+
+    async def until_next_check(self) -> bool:
+        """Wait until the next look for a late effect is due, and return whether the step's window is over then."""
+        self.watched_since = self.watched_since or workflow.now()
+        elapsed = workflow.now() - self.watched_since
+        left = self.window - elapsed
+        # An effect that is only hidden is looked for once, at the end.
+        pause = min(max(elapsed, _FIRST_CHECK_AFTER), left) if self.may_land_late else left
+        await workflow.sleep(max(pause, _AT_ONCE), summary=f"late calls of step {self.no}")
+        return pause == left
+
+    def begin_check(self, *, is_last: bool) -> None:
+        """Make the step's undo due again. It gets a new key only if no undo has had an effect; see ``undo_key``."""
+        no = self.check.no + 1 if self.check else 1
+        was_undone = self.compensation is Compensation.DONE
+        if was_undone:
+            key_suffix = self.check.key_suffix if self.check else ""
+        else:
+            # The last key has no number, so a recovery that has missed some checks can't end on a used one.
+            key_suffix = ":again" if is_last else f":again:{no}"
+        self.check = Check(no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix)
+        self.compensation = Compensation.PENDING
 
     def adopt(self, *, queue: str, request: str) -> None:
         """Move an orphaned step to another process, which repeats the call if that is safe."""
@@ -351,6 +423,8 @@ class Step:
         """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
         name, undo, error = self.tool.name, self.tool.undo_name, as_one_line(self.undo_error)
         pending = self.compensation is Compensation.PENDING
+        if self.is_watched:
+            return self._watching()
         if self.in_doubt:
             status = ResidualStatus.IN_DOUBT
             message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
@@ -358,10 +432,9 @@ class Step:
             status, message = ResidualStatus.RETRYING, f"{name} may have had its effect, and is probed again"
         elif pending and self.wait is not None:
             status, message = ResidualStatus.PENDING, str(self.wait.pending)
-        elif self.awaits_second_check or (pending and self.first_undo is not None):
+        elif self.awaits_check or self.is_being_checked:
             status = ResidualStatus.SECOND_CHECK
-            why = "an unanswered request may still arrive" if self.stray_attempt else "its effect was not found yet"
-            message = f"{name} will be checked again, because {why}"
+            message = f"{name} will be checked again, because its effect was not found yet"
         elif waits_for is not None:
             status = ResidualStatus.WAITING
             until = "is known to have no effect" if waits_for.irreversible else "is undone"
@@ -376,3 +449,17 @@ class Step:
         else:
             status, message = ResidualStatus.IN_EFFECT, f"{name} had its effect"
         return Residual(step_no=self.no, key=self.call.step_key, tool=name, message=message, status=status)
+
+    def _watching(self) -> Residual:
+        ends = self.watched_since + self.window if self.watched_since else None
+        until = f" until {as_time(ends)}" if ends else ""
+        checked_before = self.check is not None and (self.check.no > 1 or not self.is_being_checked)
+        return Residual(
+            step_no=self.no,
+            key=self.call.step_key,
+            tool=self.tool.name,
+            message=f"{self.tool.name} got no answer, so we are still watching for a late request{until}",
+            status=ResidualStatus.WATCHING,
+            watched_until=ends,
+            checked=checked_before or self.irreversible,
+        )

@@ -14,14 +14,14 @@ from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import claim_or_repeat
-from countermand.saga.execution.undo import await_undo, check_again, undo_step
-from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepOutput
+from countermand.saga.execution.undo import await_undo, check_inline, undo_step
+from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, ProbeOutput, StepOutput
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.locks import MAX_LOCKS
 from countermand.saga.model.pending import Delivery
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.retries import BUSY_ATTEMPTS
+from countermand.saga.model.retries import BUSY_ATTEMPTS, SHORT_WAIT
 from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
@@ -187,9 +187,11 @@ class StepRunner:
         if not rolls_back and step.outcome is Outcome.UNKNOWN and step.tool.undo is not None:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)
-            if step.awaits_second_check and not step.stopped:
-                await check_again(self._ledger, step)
-        if rolls_back or (step.outcome is Outcome.UNKNOWN and step.may_be_in_effect):
+            if not step.stopped:
+                await check_inline(self._ledger, step)
+        # Whoever has stopped the step runs its checks.
+        left_unchecked = step.awaits_check and not step.stopped
+        if rolls_back or left_unchecked or (step.outcome is Outcome.UNKNOWN and step.may_be_in_effect):
             self._ledger.fail(failure)
 
 
@@ -239,21 +241,35 @@ async def ask_probe(step: Step) -> None:
     """Ask the tool's probe, if it has one, about a call that returned no result.
 
     "Not landed" does not make it a refusal: a request can take effect after its error, as behind a proxy's 504. A step
-    that has an undo stays unknown, and is undone. For an irreversible one, this asks until ``late_window`` has passed.
+    that has an undo stays unknown, and is undone. An irreversible one counts as refused only at the end of its window.
+    If that lasts longer than a short look, the step stays unknown, and ``probe_pivot`` watches it in the background.
     """
     if step.tool.probe is None:
         return
-    probed = await call_probe(step)
-    left, pause = step.tool.late_window if step.irreversible else timedelta(), timedelta(seconds=1)
-    while probed.answer is not ProbeAnswer.LANDED and left > timedelta() and step.call.reference is None:
-        await workflow.sleep(min(pause, left))
-        left, pause = left - pause, 2 * pause
-        probed = await call_probe(step)
+    began = workflow.now()
+    look = min(step.tool.lag_window, SHORT_WAIT) if step.irreversible else timedelta()
+    probed = await _probe_for(step, look)
     may_finish_later = step.call.reference is not None and not probed.failure
     if probed.answer is ProbeAnswer.LANDED:
         step.outcome, step.failure = Outcome.DONE, None
+    elif step.irreversible and step.call.reference is None and look < step.window:
+        can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.probe_unavailable
+        step.watched_since = began if can_tell_later else None
     elif not may_finish_later and probed.answer is ProbeAnswer.NOT_LANDED and step.irreversible:
         step.outcome = Outcome.REFUSED
+
+
+async def _probe_for(step: Step, duration: timedelta) -> ProbeOutput:
+    """Probe a call until it is found, it turns out to be pending, or the pauses add up to ``duration``."""
+    left = duration
+    pause = timedelta(seconds=1)
+    probed = await call_probe(step)
+    while probed.answer is not ProbeAnswer.LANDED and left > timedelta() and step.call.reference is None:
+        await workflow.sleep(min(pause, left))
+        left -= pause
+        pause *= 2
+        probed = await call_probe(step)
+    return probed
 
 
 async def await_outcome(step: Step) -> None:

@@ -12,7 +12,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.execution.activity_calls import call_probe, call_undo
 from countermand.saga.execution.ledger import Ledger, count_undo
 from countermand.saga.execution.step import Healing, Step
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT, UndoOutput
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput, UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, Residual, SagaState
@@ -97,7 +97,7 @@ async def _find_result(step: Step) -> None:
 
     This has to precede the undo, because the probe can't find the result once the call is undone.
     """
-    unfinished = step.call.reference and step.outcome is Outcome.UNKNOWN and not (step.wait or step.first_undo)
+    unfinished = step.call.reference and step.outcome is Outcome.UNKNOWN and not (step.wait or step.check)
     if unfinished and step.tool.probe and not step.tool.undoes_without_result(step.call):
         await call_probe(step)
         step.wait = None
@@ -110,7 +110,7 @@ def _record_answer(step: Step, undone: UndoOutput) -> None:
         step.wait_for(undone.pending, undo=True)
         step.compensation, step.healing = Compensation.PENDING, None
     else:
-        effective = undone.effective or step.first_undo is Compensation.DONE
+        effective = undone.effective or (step.check is not None and step.check.was_undone)
         step.compensation, step.wait = Compensation.DONE if effective else Compensation.NOOP, None
         step.evidence = undone.evidence
 
@@ -134,9 +134,18 @@ def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
         ledger.locks.release([step])
     if step.compensation is not Compensation.PENDING:
         step.healing = None
+    if step.awaits_check and step.check is None:
+        step.watched_since = workflow.now()
+    if _found_nothing_new(step):
+        return
     count_undo(step)
     if step.healing is None:
         ledger.journal.record_undo(step, actor)
+
+
+def _found_nothing_new(step: Step) -> bool:
+    """Whether a check has left a step as it was, and another follows. Such checks would only fill the audit log."""
+    return step.check is not None and step.awaits_check and step.was_undone == step.check.was_undone
 
 
 def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None:
@@ -161,26 +170,39 @@ async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
         await ledger.locks.acquire((other for other in pending if other.call.execution == step.call.execution), within)
 
 
-async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedelta(), healing: bool = False) -> None:
-    """Run a step's second check: wait until no late request can take effect any more, then repeat the undo."""
-    if waited < step.tool.late_window:
-        await workflow.sleep(step.tool.late_window - waited, summary=f"late calls of step {step.no}")
-    step.first_undo, step.compensation = step.compensation, Compensation.PENDING
+async def check_again(ledger: Ledger, step: Step, *, healing: bool = False) -> None:
+    """Wait until a step's next check is due, then repeat its undo. The last one follows the end of its window."""
+    step.begin_check(is_last=await step.until_next_check())
     await undo_step(ledger, step, healing=healing)
+
+
+async def check_inline(ledger: Ledger, step: Step) -> None:
+    """Run all checks of a step in a saga that continues. If that would take too long, the step stays unsettled."""
+    while step.awaits_check and step.can_be_checked_inline:
+        await check_again(ledger, step)
 
 
 async def probe_pivot(ledger: Ledger, step: Step) -> None:
     """Probe an irreversible call whose outcome is unknown, and record the answer. All undos wait for that answer."""
-    step.healing = step.healing or Healing(ledger.options.heal_for)
-    await step.healing.next_attempt()
-    answer, step.wait = (await call_probe(step)).answer, None
-    if answer is ProbeAnswer.NOT_LANDED:
+    is_final = not step.is_watched or await step.until_next_check()
+    if is_final:
+        step.healing = step.healing or Healing(ledger.options.heal_for)
+        await step.healing.next_attempt()
+    probed = await call_probe(step)
+    step.wait = None
+    if is_final or probed.answer is ProbeAnswer.LANDED:
+        _record_probe(ledger, step, probed)
+
+
+def _record_probe(ledger: Ledger, step: Step, probed: ProbeOutput) -> None:
+    may_retry = step.healing is not None and not step.healing.is_over
+    if probed.answer is ProbeAnswer.NOT_LANDED:
         step.outcome, step.compensation = Outcome.REFUSED, Compensation.NONE
         ledger.locks.release([step])
-    elif answer is ProbeAnswer.LANDED:
+    elif probed.answer is ProbeAnswer.LANDED:
         # It can't commit any more: its caller was answered that it failed.
         step.outcome, step.compensation = Outcome.DONE, Compensation.FAILED
-    elif step.healing.is_over or not step.probe_unavailable:
+    elif not (may_retry and (step.probe_unavailable or probed.too_early)):
         step.compensation = Compensation.FAILED
     if step.outcome is not Outcome.UNKNOWN:
         ledger.journal.record_outcome(step)
@@ -190,8 +212,8 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     """Map each step whose undo is blocked to the step that has to be settled first.
 
     Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. Independent undos,
-    second checks and steps in doubt neither wait nor block others. But while an irreversible step is unsettled, the
-    saga may be past its pivot, so all undos wait for that step.
+    checks and steps in doubt neither wait nor block others. But while an irreversible step is unsettled, the saga
+    may be past its pivot, so all undos wait for that step.
     """
     unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
     pivots = [step for step in unfinished if step.irreversible]
@@ -199,7 +221,7 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
         step
         for step in unfinished
         if not step.irreversible
-        and (pivots or not (step.tool.execution.independent_undo or step.first_undo or step.in_doubt))
+        and (pivots or not (step.tool.execution.independent_undo or step.check or step.in_doubt))
     ] + pivots
     last = {step.call.execution: step for step in ordered}
     return {

@@ -6,6 +6,7 @@ from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import Check
 from countermand.saga.model.ids import RESIDUALS, StepKey
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
@@ -44,7 +45,7 @@ def after_backup(like: StepContext) -> RecordedStep:
 
 
 def for_a_person(step: RecordedStep) -> RecordedStep:
-    """Return the step changed so that no undo or second check runs until an operator decides."""
+    """Return the step changed so that no undo or check runs until an operator decides."""
     if step.compensation is Compensation.PENDING:
         begun = {
             "compensation": Compensation.FAILED,
@@ -52,7 +53,8 @@ def for_a_person(step: RecordedStep) -> RecordedStep:
         }
         return step.model_copy(update=begun if step.undo_no else {"compensation": Compensation.NONE})
     if step.compensation in {Compensation.DONE, Compensation.NOOP}:
-        return step.model_copy(update={"first_undo": step.first_undo or step.compensation})
+        check = step.check or Check(was_undone=step.compensation is Compensation.DONE)
+        return step.model_copy(update={"check": check.model_copy(update={"is_last": True})})
     return step
 
 

@@ -16,6 +16,7 @@ from temporalio.exceptions import FailureError
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
+    Check,
     Evidence,
     ProbeOutput,
     StepInput,
@@ -50,10 +51,13 @@ class RecordedStep(Frozen):
         default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
     )
     compensation: Compensation = Compensation.NONE
-    first_undo: Compensation | None = Field(
+    check: Check | None = Field(
+        default=None, exclude_if=lambda check: check is None, description="The latest check that has begun."
+    )
+    watched_since: datetime | None = Field(
         default=None,
-        exclude_if=lambda first: first is None,
-        description="How the first undo ended, once the second check has begun.",
+        exclude_if=lambda since: since is None,
+        description="Only handed over: a step that is read from a history is watched from the start again.",
     )
     evidence: Evidence = "returned"
     undo_no: int | None = None
@@ -168,7 +172,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         started=min(filter(None, (known.started, other.started)), default=None),
         compensation=undo.compensation,
         evidence=undo.evidence,
-        first_undo=undo.first_undo,
+        check=undo.check,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
         pending=(forward if undo.compensation is Compensation.NONE else undo).pending,
@@ -212,8 +216,9 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
             left_out=given.left_out,
             stray_attempt=not _has_result(given),
         )
-    if given.second_check and step.first_undo is None and step.undo_ended is not None:
-        step = _change(step, first_undo=step.compensation, stray_attempt=False)
+    step = _change(step, check=given.check)
+    if given.check is not None and given.check.is_last:
+        step = _change(step, stray_attempt=False)
     if step.outcome is Outcome.REFUSED and step.call.reference:
         step = _change(step, outcome=Outcome.UNKNOWN)
     if given.call.undo_reference is None:
@@ -326,7 +331,7 @@ async def _close_undo(
     undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     if undone.pending is not None:
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
-    effective = undone.effective or step.first_undo is Compensation.DONE
+    effective = undone.effective or (step.check is not None and step.check.was_undone)
     compensation = Compensation.DONE if effective else Compensation.NOOP
     return _change(step, compensation=compensation, evidence=undone.evidence, undo_ended=when, pending=None)
 

@@ -87,6 +87,22 @@ class StepOutput(Frozen):
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
 
 
+class Check(Frozen):
+    """A repetition of an undo, for an effect that has arrived, or has become visible, since the undo before it.
+
+    Attributes:
+        no: Its place among the step's checks, from 1.
+        is_last: Whether it began after the time in which an effect can arrive or be hidden.
+        was_undone: Whether an earlier undo or check had an effect.
+        key_suffix: What it adds to the idempotency key of the step's first undo.
+    """
+
+    no: int = 1
+    is_last: bool = True
+    was_undone: bool = False
+    key_suffix: str = ""
+
+
 class UndoInput(Frozen):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
@@ -98,7 +114,12 @@ class UndoInput(Frozen):
     args: JsonObject
     result: JsonObject | None
     left_out: Reference = None
-    second_check: bool = Field(default=False, exclude_if=lambda second: not second)
+    check: Check | None = Field(default=None, exclude_if=lambda check: check is None)
+
+    @property
+    def is_last_check(self) -> bool:
+        """Whether no check follows this undo, whatever it finds."""
+        return self.check is not None and self.check.is_last
 
 
 class UndoOutput(Undone):
@@ -109,12 +130,16 @@ class UndoOutput(Undone):
 
 
 class ProbeOutput(Frozen):
-    """A probe's answer, with the forward call's result if it landed and the result is not too large."""
+    """A probe's answer, with the forward call's result if it landed and the result is not too large.
+
+    ``too_early``: the answer is unknown only because the worker has an attempt that may still take effect.
+    """
 
     answer: ProbeAnswer
     result: JsonObject | None = None
     pending: _Unfinished = None
     failure: str = Field(default="", exclude_if=lambda failure: not failure)
+    too_early: bool = Field(default=False, exclude_if=lambda early: not early)
 
 
 class PriceInput(Frozen):

@@ -54,9 +54,10 @@ class Guarantees:
     Args:
         idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
             call is retried, and can be undone without its result.
-        rejects_late_calls: The provider refuses a call that arrives after its undo, so no second check is needed.
+        rejects_late_calls: The provider refuses a call that arrives after its undo, so the saga need not watch for one.
         late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
-            default the timeout of an attempt. After this time, a step that was undone is checked a second time.
+            default five minutes, or the timeout of an attempt if that is longer. For this time, a step that was undone
+            is checked again and again in the background, and keeps its locks.
 
     Example::
 

@@ -194,13 +194,14 @@ class PendingStep(Frozen):
 
 
 class ResidualStatus(StrEnum):
-    """Why an effect is not known to be gone. The first four end without a person.
+    """Why an effect is not known to be gone. The first five end without a person.
 
     Attributes:
         RETRYING: The provider is unavailable, and Countermand keeps trying.
         PENDING: The provider has not finished the call or its undo.
         WAITING: A later step must be undone first.
-        SECOND_CHECK: It was undone, but an unanswered request may still arrive.
+        SECOND_CHECK: It was undone, but its provider may not have shown the effect yet.
+        WATCHING: No effect is known to remain, but an unanswered request may still arrive.
         IN_DOUBT: Nothing can tell whether the call took effect.
         FAILED: The undo was refused, or was unavailable for too long.
         IN_EFFECT: The step is irreversible, or an irreversible step made it final.
@@ -210,6 +211,7 @@ class ResidualStatus(StrEnum):
     PENDING = "pending"
     WAITING = "waiting"
     SECOND_CHECK = "second_check"
+    WATCHING = "watching"
     IN_DOUBT = "in_doubt"
     FAILED = "failed"
     IN_EFFECT = "in_effect"
@@ -224,6 +226,8 @@ class Residual(Frozen):
         tool: The tool's name.
         message: The explanation, for people.
         status: Why it remains, and so whether a person has to act.
+        watched_until: With the status ``watching``, when a late request is no longer expected.
+        checked: With that status, whether the saga has looked for a late request at least once.
     """
 
     step_no: int
@@ -231,6 +235,8 @@ class Residual(Frozen):
     tool: str
     message: Text
     status: ResidualStatus = ResidualStatus.IN_EFFECT
+    watched_until: datetime | None = Field(default=None, exclude_if=lambda until: until is None)
+    checked: bool = Field(default=False, exclude_if=lambda checked: not checked)
 
     def for_customer(self) -> "Residual":
         """The residual without the error of its undo, which follows the message's first colon."""
@@ -353,6 +359,12 @@ class SagaReport(Frozen):
 def undid_nothing(report: SagaReport) -> bool:
     """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
     return report.state is SagaState.COMPENSATED and bool(report.cause and report.cause.kind is CauseKind.NO_EFFECT)
+
+
+def only_watches(report: SagaReport) -> bool:
+    """Whether a rollback has nothing to do for now but to watch for late requests."""
+    statuses = {residual.status for residual in report.residuals} - {ResidualStatus.WAITING}
+    return report.state is SagaState.COMPENSATING and statuses == {ResidualStatus.WATCHING}
 
 
 def was_revoked(report: SagaReport) -> bool:

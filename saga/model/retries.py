@@ -8,6 +8,12 @@ from countermand.saga.model.types import Frozen
 CALL_TIMEOUT = timedelta(seconds=10)
 """The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
 
+LATE_WINDOW = timedelta(minutes=5)
+"""How long an unanswered request is expected by default. Gateways give up after 30 to 60 s, and writes land later."""
+
+SHORT_WAIT = timedelta(seconds=10)
+"""The most that a caller, or a process that exits, waits for a late request. A longer watch runs in the background."""
+
 UNDO_ATTEMPTS = 5
 """The default undo attempts while the saga's caller waits. Their 7.5 seconds of pauses let a provider restart."""
 

@@ -13,7 +13,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import CALL_TIMEOUT, UNDO_ATTEMPTS
+from countermand.saga.model.retries import CALL_TIMEOUT, LATE_WINDOW, UNDO_ATTEMPTS
 from countermand.saga.model.types import Effect, Frozen, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
@@ -126,7 +126,13 @@ class Tool(Generic[ArgsT, ResultT]):
 
     @property
     def late_window(self) -> timedelta:
-        """How long after an attempt has ended its request may still take effect."""
+        """How long after an attempt has ended without an answer its request may still take effect."""
+        declared = self.guarantees.late_calls_within
+        return max(LATE_WINDOW, self.execution.timeout) if declared is None else declared
+
+    @property
+    def lag_window(self) -> timedelta:
+        """How long the provider may hide a change that it has confirmed."""
         declared = self.guarantees.late_calls_within
         return self.execution.timeout if declared is None else declared
 
@@ -188,7 +194,7 @@ def guarantee_of(tool: AnyTool) -> Guarantee:
     if tool.fenced:
         return Guarantee(level="fenced", meaning=f"{call} undone for good")
     if tool.undo and (tool.undoes_by_key or tool.probe):
-        meaning = f"{call} undone if it landed, and checked again after {window}"
+        meaning = f"{call} undone if it landed, and watched for {window}"
         return Guarantee(level="checked", meaning=meaning, to_raise=_FENCE if tool.undoes_by_key else _KEY)
     if tool.probe:
         return Guarantee(level="checked", meaning=f"{call} looked for during {window}; it can't be undone")

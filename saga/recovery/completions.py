@@ -196,7 +196,7 @@ def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | No
     if not completion.failure or step.compensation is not Compensation.DONE:
         return None
     failed = {"compensation": Compensation.FAILED, "failed_undo": step.undo_ended, "message": completion.failure}
-    return step.model_copy(update={**failed, "first_undo": None, "stray_attempt": False})
+    return step.model_copy(update={**failed, "check": None, "stray_attempt": False})
 
 
 def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery: Delivery) -> RecordedStep | None:
@@ -263,7 +263,7 @@ def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedSte
         "outcome": Outcome.DONE,
         "result": result,
         "compensation": Compensation.PENDING if tool.undo else Compensation.NONE,
-        "first_undo": None,
+        "check": None,
         "failed_undo": step.undo_ended if step.compensation is Compensation.NOOP else None,
         "message": "",
     }

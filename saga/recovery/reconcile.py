@@ -350,7 +350,7 @@ def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:
         # The saga recorded a refusal, but the provider lists the effect.
         "outcome": Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome,
         "compensation": Compensation.NONE,
-        "first_undo": None,
+        "check": None,
         "stray_attempt": False,
         "failed_undo": step.undo_ended if finding.kind is FindingKind.LATE_FAILURE else None,
         "message": finding.detail,

@@ -2,6 +2,8 @@
 
 import asyncio
 import uuid
+from collections.abc import Callable
+from datetime import UTC, datetime
 
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType
@@ -17,7 +19,8 @@ from countermand.saga.history.restored import AFTER_BACKUP, RESTORED, after_back
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, only_watches
+from countermand.saga.model.retries import SHORT_WAIT
 from countermand.saga.recovery.sagas import read_residuals
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
@@ -86,7 +89,9 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
 
 
 async def settled(client: Client, report: SagaReport) -> SagaReport:
-    """Wait until a saga that returned ``compensating`` is compensated or needs attention; this can take hours.
+    """Wait until a saga that returned ``compensating`` is compensated or needs attention.
+
+    This takes five minutes if the saga watches for a late request, and can take hours in an outage.
 
     Args:
         client: Connected with ``CountermandPlugin``.
@@ -95,8 +100,25 @@ async def settled(client: Client, report: SagaReport) -> SagaReport:
     Returns:
         The saga's first report in another state.
     """
+    return await _follow_rollback(client, report, until=lambda _: False)
+
+
+async def settled_or_watching(client: Client, report: SagaReport, *, checked: bool = False) -> SagaReport:
+    """Wait as ``settled`` does, but not for a long watch; with ``checked``, for the first check of such a watch."""
+
+    def has_long_watch(latest: SagaReport) -> bool:
+        watched = [residual for residual in latest.residuals if residual.status is ResidualStatus.WATCHING]
+        if not only_watches(latest) or (checked and not all(residual.checked for residual in watched)):
+            return False
+        soon = datetime.now(UTC) + SHORT_WAIT
+        return any(residual.watched_until is None or residual.watched_until > soon for residual in watched)
+
+    return await _follow_rollback(client, report, until=has_long_watch)
+
+
+async def _follow_rollback(client: Client, report: SagaReport, *, until: Callable[[SagaReport], bool]) -> SagaReport:
     pause = 0.05
-    while report.state is SagaState.COMPENSATING:
+    while report.state is SagaState.COMPENSATING and not until(report):
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, 5)
         report = await latest_report(client, report)

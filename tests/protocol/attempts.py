@@ -3,7 +3,8 @@
 The model of the saga assumes keys. Here the provider may lack keys, a probe or a fence; its probe may lag behind a call
 or an undo; with a probe, an undo may return without effect; a request may arrive after its error, and after any later
 one; the worker may pause for any time; and another party may hold the same resource. The only assumption is the tool's
-window: within it, a request that was sent arrives or is lost, and a probe catches up.
+window: within it, a request that was sent arrives or is lost, and a probe catches up. The executor checks at any
+moments of that window, and once after it.
 """
 
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ class Mistake(Enum):
     UNDO_WITHOUT_EVIDENCE = auto()
     RETRY_WITHOUT_KEY = auto()
     NO_SECOND_CHECK = auto()
+    EMPTY_CHECK_ENDS_WATCH = auto()
     LATE_RESULT_DROPPED = auto()
     UNDO_NOT_VERIFIED = auto()
     LAGGING_PROBE_VERIFIES = auto()
@@ -48,6 +50,7 @@ class StepState(NamedTuple):
         attempts: How many were begun.
         stray: Whether one of them got no answer.
         result: Whether the executor has the call's result.
+        found: Whether an undo has had evidence of the call's effect.
         sent: Requests on their way, whose answer nobody waits for.
         paused: Attempts that were given up before they sent their request.
         late_result: Whether such an attempt has reported its result.
@@ -59,10 +62,11 @@ class StepState(NamedTuple):
     """
 
     foreign: bool
-    phase: Literal["call", "undo", "window", "second check", "compensated", "in doubt"] = "call"
+    phase: Literal["call", "undo", "window", "last check", "compensated", "in doubt"] = "call"
     attempts: int = 0
     stray: bool = False
     result: bool = False
+    found: bool = False
     sent: int = 0
     paused: int = 0
     late_result: bool = False
@@ -114,10 +118,10 @@ def _executor(state: StepState, provider: Provider, mistake: Mistake | None) -> 
     match state.phase:
         case "call":
             yield from _call(state, provider, mistake)
-        case "undo" | "second check":
+        case "undo" | "last check":
             yield from _undo(state, provider, mistake)
-        case "window" if not state.sent and state.visible == bool(state.effects):
-            yield state._replace(phase="second check", result=False)
+        case "window":
+            yield from _watch(state, provider, mistake)
         case "compensated" | "in doubt" if state.late_result:
             yield state._replace(phase="undo", result=True, late_result=False)
         case _:
@@ -141,11 +145,22 @@ def _call(state: StepState, provider: Provider, mistake: Mistake | None) -> Iter
         yield state._replace(phase="compensated")
 
 
+def _watch(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
+    """``check_again``. A check within the window is like a first undo without a result."""
+    is_over = not state.sent and state.visible == bool(state.effects)
+    if is_over or mistake is Mistake.EMPTY_CHECK_ENDS_WATCH:
+        yield state._replace(phase="last check", result=False)
+    may_land_late = state.stray and not provider.fence and (provider.key or not state.found)
+    if may_land_late and not is_over:
+        yield state._replace(phase="undo", result=False)
+
+
 def _undo(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
-    """``undo_step`` and ``Step.awaits_second_check``."""
+    """``undo_step`` and ``Step.awaits_check``."""
     was_visible = provider.probe and state.visible
     evidence = state.result or was_visible
-    may_land = state.stray and not provider.fence and (provider.key or not evidence)
+    state = state._replace(found=state.found or evidence)
+    may_land = state.stray and not provider.fence and (provider.key or not state.found)
     first = state.phase == "undo" and mistake is not Mistake.NO_SECOND_CHECK
     if not (provider.key or evidence or mistake is Mistake.UNDO_WITHOUT_EVIDENCE):
         yield state._replace(

@@ -312,8 +312,15 @@ async def _steps_of_earlier_runs(events: Iterable[HistoryEvent], converter: Data
 
 
 def _ledger(steps: Iterable[RecordedStep], effects: Mapping[int, Tool], size: int) -> Ledger:
-    known = {step.no - 1: Step(_CALLS[step.outcome], _UNDOS[step.first_undo or step.compensation]) for step in steps}
+    known = {step.no - 1: Step(_CALLS[step.outcome], _UNDOS[_undo_of(step)]) for step in steps}
     return tuple(known.get(no, Step()) if no in effects else Step() for no in range(size))
+
+
+def _undo_of(step: RecordedStep) -> Compensation:
+    """How a step's undo has ended, apart from a check that is under way."""
+    if step.check is None:
+        return step.compensation
+    return Compensation.DONE if step.check.was_undone else Compensation.NOOP
 
 
 def _kind(tool: AnyTool) -> Tool:

@@ -77,7 +77,7 @@ SAMPLE = {
     **EXECUTOR,
     "simulation without the wait for a provider that accepts late calls": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change("saga/execution/undo.py", "if waited < step.tool.late_window:", "if False:"),),
+        (Change("saga/execution/step.py", "max(pause, _AT_ONCE)", "_AT_ONCE"),),
     ),
 }
 """Every guarantee of the executor, and one proof that the simulation can fail."""

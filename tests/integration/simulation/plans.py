@@ -3,7 +3,7 @@
 from random import Random
 
 from countermand import Plan, PlannedStep
-from tests.integration.simulation.tools import NOTIFY, OUTBOX, REVERSIBLE, TOOLS
+from tests.integration.simulation.tools import NOTIFY, OUTBOX, PAGE, REVERSIBLE, TOOLS
 
 
 def random_plan(draw: Random) -> Plan:
@@ -14,7 +14,7 @@ def random_plan(draw: Random) -> Plan:
         before = [no for no, step in enumerate(steps, start=1) if not TOOLS[step.tool].outbox]
         groups.append(tuple(_step(draw, before) for _ in range(draw.choice((1, 1, 1, 2, 3)))))
     if draw.random() < 0.2:
-        groups[-1] = (*groups[-1], PlannedStep(tool=NOTIFY.name))
+        groups[-1] = (*groups[-1], PlannedStep(tool=draw.choice((NOTIFY, PAGE)).name))
     return Plan(steps=tuple(groups))
 
 

@@ -79,7 +79,7 @@ class Providers:
         if (fault := self.fault("empty success", "nothing to undo")) == "none":
             return None
         if hidden:
-            # Only the second check can notice it, and no undo waits for that.
+            # Only a later check can notice it, and no undo waits for that.
             self.unordered.add(key)
         return fault == "empty success"
 

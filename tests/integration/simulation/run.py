@@ -43,7 +43,7 @@ _SAGA = "saga"
 
 
 class _Offline(Interceptor):
-    """Drops what late attempts report: with one worker, the second check has to find their effects without it."""
+    """Drops what late attempts report: with one worker, the checks have to find their effects without it."""
 
     @override
     def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from countermand import Plan, PlannedStep
-from tests.integration.simulation.faults import Faults
+from countermand import Plan, PlannedStep, SagaState
+from tests.integration.simulation.faults import Faults, RequestFault
 from tests.integration.simulation.run import run, simulate
-from tests.integration.simulation.tools import NOTIFY, REVERSIBLE
+from tests.integration.simulation.tools import BEHIND_GATEWAYS, NOTIFY, PAGE, REVERSIBLE
 
 PARTS = 8
 """``make simulate`` runs them in parallel."""
@@ -38,6 +38,27 @@ def test_no_request_that_lands_after_its_error_remains() -> None:
         plan = Plan(steps=(PlannedStep(tool=tool.name), *[PlannedStep(tool="sim_look_up")] * 3))
         for seed in range(12):
             run(plan, Faults(Random(seed), requests=0.6, kinds=("late",)), cancelled_after=None if seed % 2 else 5)  # noqa: S311 - not a secret
+
+
+@pytest.mark.parametrize("tool", [tool.name for tool in BEHIND_GATEWAYS])
+def test_no_request_that_lands_within_five_minutes_remains(tool: str) -> None:
+    plan = Plan(steps=(PlannedStep(tool=tool), *[PlannedStep(tool="sim_look_up")] * 3))
+    for seed in range(16):
+        report = run(plan, Faults(Random(seed), first=("late",)), cancelled_after=0.1)  # noqa: S311 - not a secret
+        assert report.state is SagaState.COMPENSATED
+
+
+@pytest.mark.parametrize(
+    ("fault", "state"), [("late", SagaState.NEEDS_ATTENTION), ("never arrives", SagaState.COMPENSATED)]
+)
+def test_nothing_is_undone_while_an_irreversible_call_can_land(fault: RequestFault, state: SagaState) -> None:
+    plan = Plan(steps=(PlannedStep(tool="sim_reserve"), PlannedStep(tool=PAGE.name)))
+    faults = [Faults(Random(seed), first=("none", fault)) for seed in range(12)]  # noqa: S311 - not a secret
+    reports = [run(plan, each, cancelled_after=None) for each in faults]
+
+    # A call that lands during the short look commits its saga.
+    assert {report.state for report in reports} - {SagaState.COMMITTED} == {state}
+    assert all(bool(report.steps[0].undo_no) == (state is SagaState.COMPENSATED) for report in reports)
 
 
 def test_no_effect_remains_after_an_undo_that_only_returned() -> None:

@@ -9,6 +9,7 @@ from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undon
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.pending import Pending, StillPending
+from countermand.saga.model.retries import LATE_WINDOW
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
@@ -42,11 +43,16 @@ def _tool(
     probed: bool = True,
     fenced: bool = True,
     remembered: bool = False,
+    gateway: bool = False,
 ) -> Tool[Given, Made]:
-    """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo."""
+    """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo.
+
+    One behind a ``gateway`` declares no window, and its calls land at any time within the default one.
+    """
     timeout = timedelta(seconds=20 if slow else 10)
     # A late call can't be rejected there, so it must arrive before its attempt has timed out for certain.
     latest = timeout.total_seconds() if not fenced or effect is Effect.IRREVERSIBLE else 60.0
+    latest_call = LATE_WINDOW.total_seconds() - STALE_FOR if gateway else latest
 
     async def forward(call: StepContext, _args: Given) -> Made:
         provider = providers.get()
@@ -55,7 +61,7 @@ def _tool(
         work = partial(provider.do, call.step_key, keyed=keyed, remembered=remembered)
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT):
-                made = Made(id=await provider.request(call.key, work, latest=latest))
+                made = Made(id=await provider.request(call.key, work, latest=latest_call))
         except TimeoutError:
             raise ToolUnavailable("no answer") from None
         if fault == "partly done" and undoable:
@@ -68,7 +74,8 @@ def _tool(
         provider = providers.get()
 
         def work() -> bool:
-            if probed and (claimed := provider.empty_undo(call.step_key, fenced=fenced)) is not None:
+            # A provider that stored such an answer would never undo the call.
+            if probed and not remembered and (claimed := provider.empty_undo(call.step_key, fenced=fenced)) is not None:
                 return claimed
             return provider.undo(call.step_key, keyed=keyed, tombstone=fenced)
 
@@ -100,7 +107,7 @@ def _tool(
         guarantees=Guarantees(
             idempotent=keyed,
             rejects_late_calls=keyed and fenced,
-            late_calls_within=timedelta(seconds=latest + STALE_FOR),
+            late_calls_within=None if gateway else timedelta(seconds=latest + STALE_FOR),
         ),
     )
 
@@ -162,6 +169,11 @@ OUTBOX = (
     replace(_tool("sim_mail", Effect.IRREVERSIBLE), outbox=True),
     replace(_finishing_later(_tool("sim_post", Effect.IRREVERSIBLE)), outbox=True),
 )
+BEHIND_GATEWAYS = (
+    _tool("sim_open_ticket", keyed=False, fenced=False, gateway=True),
+    _tool("sim_order", fenced=False, remembered=True, gateway=True),
+    _tool("sim_subscribe", probed=False, fenced=False, remembered=True, gateway=True),
+)
 REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
@@ -175,9 +187,11 @@ REVERSIBLE = (
     _tool("sim_look_up", Effect.READ),
     _tool("sim_search", Effect.READ, slow=True),
     *PENDING,
+    *BEHIND_GATEWAYS,
 )
 NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
-TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY)
+PAGE = _tool("sim_page", Effect.IRREVERSIBLE, keyed=False, fenced=False, gateway=True)
+TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY, PAGE)
 
 
 def kind_of(name: str) -> str:

@@ -198,7 +198,7 @@ def faulty_tool(
         undo_name=f"undo_{name}" if can_undo else None,
         probe=probe,
         undoes_by_key=True,
-        guarantees=_FENCED,
+        guarantees=replace(_FENCED, late_calls_within=start_to_close),
         execution=Execution(
             timeout=start_to_close,
             max_attempts=attempts,

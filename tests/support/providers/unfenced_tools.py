@@ -51,7 +51,7 @@ hold_unfenced = Tool(
     undo_name="undo_hold_unfenced",
     probe=_probe,
     execution=Execution(timeout=START_TO_CLOSE, max_attempts=1),
-    guarantees=Guarantees(idempotent=True),
+    guarantees=Guarantees(idempotent=True, late_calls_within=START_TO_CLOSE),
     undoes_by_key=True,
 )
 

@@ -37,6 +37,6 @@ async def test_the_evidence_of_an_undo_without_a_fence(
 
     tool, call = replace(TOOLS["sim_book"], probe=probe), StepContext(saga_id="saga", step_no=1, key="saga:0123abcd:1")
 
-    undone = await verified_undo(tool, undo, call, Given(), answered=answered, second_check=False)
+    undone = await verified_undo(tool, undo, call, Given(), answered=answered, last_check=False)
 
     assert undone.evidence == evidence

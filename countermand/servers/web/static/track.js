@@ -16,6 +16,7 @@ const REMAINS = {
   pending: ["pending", "Waits for the provider"],
   waiting: ["pending", "Waits for a later undo"],
   second_check: ["pending", "Will be checked again"],
+  watching: ["pending", "Watching for a late request"],
   in_doubt: ["failed", "In doubt"],
 };
 

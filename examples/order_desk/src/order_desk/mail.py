@@ -1,5 +1,7 @@
 """Mail tools: a sent message can't be undone, and a received one is untrusted data."""
 
+from datetime import timedelta
+
 from pydantic import EmailStr, Field
 
 from countermand import Execution, Frozen, Guarantees, Monitoring, Probed, StepContext, Trust, irreversible, read_only
@@ -72,7 +74,8 @@ async def _list_mails() -> list[ListedEffect]:
 @irreversible(
     probe=_find_mail,
     approval="never",
-    guarantees=Guarantees(idempotent=True),
+    # The simulated provider has no gateway that would hold a request for minutes.
+    guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
     cost="free",
     monitoring=Monitoring(list_effects=_list_mails),
 )

@@ -24,7 +24,11 @@ def real_tools() -> Toolset:
     real = [tool for tool in PACK.values() if tool.name not in DEMO]
     return Toolset(
         *(
-            replace(tool, execution=replace(tool.execution, timeout=SHORT, undo_timeout=tool.undo_timeout))
+            replace(
+                tool,
+                execution=replace(tool.execution, timeout=SHORT, undo_timeout=tool.undo_timeout),
+                guarantees=replace(tool.guarantees, late_calls_within=SHORT),
+            )
             for tool in real
         )
     )
