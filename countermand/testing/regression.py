@@ -477,7 +477,9 @@ class _RecordedProviders(ToolInterceptor):
         elif kind == "probe" and not player.is_real(tool):
             then = player.step_of(tool, (call := input_of(given, StepInput)).args, call.call.step_no)
             answers = {Outcome.DONE: ProbeAnswer.LANDED, Outcome.REFUSED: ProbeAnswer.NOT_LANDED}
-            yield ProbeOutput(answer=answers.get(then.outcome, ProbeAnswer.UNKNOWN), result=then.result)
+            # A failure is final, so the saga does not watch for a call that is known never to have landed.
+            failed = (then.message or "as in the recorded run") if then.outcome is Outcome.REFUSED else ""
+            yield ProbeOutput(answer=answers.get(then.outcome, ProbeAnswer.UNKNOWN), result=then.result, failure=failed)
         elif kind == "price" and not player.is_real(tool):
             yield player.step_of(tool, input_of(given, PriceInput).args).price
         elif kind == "owns" and not player.is_real(tool):

@@ -252,7 +252,7 @@ async def ask_probe(step: Step) -> None:
     may_finish_later = step.call.reference is not None and not probed.failure
     if probed.answer is ProbeAnswer.LANDED:
         step.outcome, step.failure = Outcome.DONE, None
-    elif step.irreversible and step.call.reference is None and look < step.window:
+    elif step.irreversible and look < step.window and not (step.call.reference or probed.failure):
         can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.probe_unavailable
         step.watched_since = began if can_tell_later else None
     elif not may_finish_later and probed.answer is ProbeAnswer.NOT_LANDED and step.irreversible:

@@ -57,7 +57,7 @@ class CallContext:
         self._held[:] = [(result, as_json(result))]
 
     def held(self) -> list[object]:
-        """Return ``[result]``, or ``[]`` if none is held, it was mutated, or this is an undo's second check."""
+        """Return ``[result]``, or ``[]`` if none is held, it was mutated, or this is a check after an undo."""
         unchanged = [result for result, shown in self._held if as_json(result) == shown]
         return unchanged if unchanged and not activity.info().activity_id.endswith(":check") else []
 

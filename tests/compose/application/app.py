@@ -4,6 +4,7 @@
 import json
 import os
 import socket
+from datetime import timedelta
 from typing import Any
 from urllib.request import urlopen
 
@@ -12,7 +13,7 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
-from countermand import Countermand, Monitoring, compensable
+from countermand import Countermand, Guarantees, Monitoring, compensable
 from countermand.tools import ListedEffect
 
 RELEASE = "first"
@@ -35,6 +36,7 @@ async def list_effects() -> list[ListedEffect]:
     undo=lambda key: provider("cancel", key=key),
     probe=lambda key: key if key in in_effect() else None,
     alternatives=[],
+    guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
     monitoring=Monitoring(list_effects=list_effects),
 )
 @tool

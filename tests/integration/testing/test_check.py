@@ -240,6 +240,19 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
 
 
+def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
+    agency = Agency()
+
+    def cancel(key: str) -> None:
+        agency.rows.pop(agency.keys.pop(key, None) or 0, None)
+
+    tools = [booking(agency, undo=cancel, guarantees=Guarantees(idempotent=True))]
+    report = report_of(agency, tools, faults=[Fault.LATE_REQUEST])
+
+    assert report.passed, str(report)
+    assert agency.rows == {}
+
+
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     agency, items = Agency(), list[str]()
 

@@ -6,7 +6,18 @@ from datetime import timedelta
 
 from temporalio.client import Client
 
-from countermand import Failed, Frozen, Pending, StepContext, ToolRefused, Toolset, Undone, compensable, irreversible
+from countermand import (
+    Failed,
+    Frozen,
+    Guarantees,
+    Pending,
+    StepContext,
+    ToolRefused,
+    Toolset,
+    Undone,
+    compensable,
+    irreversible,
+)
 from countermand.saga import PendingStep
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
@@ -73,7 +84,7 @@ async def _look_up(call: StepContext, args: Transfer) -> Paid | Pending | Failed
     return answers.get(BOOKS[call.saga_id].transfer)
 
 
-@compensable(undo=_recall, probe=_look_up)
+@compensable(undo=_recall, probe=_look_up, guarantees=Guarantees(late_calls_within=timedelta(seconds=10)))
 async def slow_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
     """Can be looked up, and recalled by its reference."""
     BOOKS[call.saga_id].transfer = "pending"

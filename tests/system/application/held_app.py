@@ -75,7 +75,7 @@ def _find(order: str, what: str) -> str | None:
     return what if any(Path(order.split(maxsplit=1)[0]).glob(f"{what}.*.booked")) else None
 
 
-@compensable(undo=cancel, probe=_find)
+@compensable(undo=cancel, probe=_find, guarantees=Guarantees(late_calls_within=timedelta(seconds=10)))
 def book_probed(order: str, what: str, call: StepContext) -> str:
     """Book something at a provider without keys."""
     reach(order, "probed") if (booked := _book(order, what, call.key)) == "hotel" else None

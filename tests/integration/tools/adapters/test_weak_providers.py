@@ -90,9 +90,10 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         buckets.discard(original_key)
         return "deleted"
 
-    report = await roll_back(
-        compensable(undo=delete_bucket, execution=Execution(timeout=TIMEOUT))(create_bucket).declaration
-    )
+    guarantees = Guarantees(idempotent=True, late_calls_within=TIMEOUT)
+    declare = compensable(undo=delete_bucket, guarantees=guarantees, execution=Execution(timeout=TIMEOUT))
+
+    report = await roll_back(declare(create_bucket).declaration)
     await arrived.wait()
 
     assert (report.state, buckets) == (SagaState.COMPENSATED, set())

@@ -1,0 +1,50 @@
+"""An application does not wait while a saga watches for a late request, and does not repeat the call meanwhile."""
+
+import time
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand.saga.model.retries import SHORT_WAIT
+from tests.support.own_graphs import GO, THREAD, Desk
+
+
+def behind_gateway(sent: list[str]) -> Any:
+    @compensable(undo=lambda: None, probe=lambda: None)
+    def open_ticket(what: str) -> str:
+        """Open a ticket."""
+        sent.append(what)
+        raise TimeoutError("the gateway gave up")
+
+    return open_ticket
+
+
+def test_neither_the_caller_nor_an_exit_waits_for_the_watch(sagas: Countermand) -> None:
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        behind_gateway([])("printer")
+
+    began = time.monotonic()
+    sagas.close()
+
+    assert time.monotonic() - began < SHORT_WAIT.total_seconds()
+    assert raised.value.report.state is SagaState.COMPENSATING
+    assert [residual.status for residual in raised.value.report.residuals] == ["watching"]
+
+
+def test_a_thread_learns_of_the_watch_and_does_not_repeat_a_call_without_a_key(sagas: Countermand, desk: Desk) -> None:
+    sent: list[str] = []
+    agent = sagas.wrap(desk.agent("open_ticket:printer", tools=[behind_gateway(sent)], checkpointer=InMemorySaver()))
+
+    with pytest.raises(SagaRolledBack):
+        agent.invoke(GO, THREAD)
+    notice = agent.get_state(THREAD).values["messages"][-1].text
+    with suppress(SagaRolledBack):
+        agent.invoke({"messages": [HumanMessage("again")]}, THREAD)
+
+    assert "Not final yet" in notice
+    assert "still watching for a late request until" in notice
+    assert sent == ["printer"]

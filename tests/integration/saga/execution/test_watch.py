@@ -1,0 +1,145 @@
+"""A call that got no answer is watched for five minutes, which the time-skipping server lets pass."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+
+import pytest
+from temporalio import activity
+from temporalio.testing import WorkflowEnvironment
+
+from countermand import (
+    CountermandPlugin,
+    Execution,
+    Frozen,
+    Guarantees,
+    PlannedStep,
+    SagaReport,
+    SagaState,
+    StepContext,
+    Toolset,
+    ToolUnavailable,
+    Undone,
+    compensable,
+    irreversible,
+)
+from countermand.runtime.worker import build_worker
+from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
+from countermand.saga.model.options import OnFailure
+from countermand.testing import servers
+from countermand.testing.env import SagaEnv
+from tests.support.sagas.histories import check_workflows
+
+NEVER = timedelta(days=1)
+
+
+class Nothing(Frozen):
+    pass
+
+
+@dataclass
+class Gateway:
+    """Answers a payment with an error, and delivers it after ``delay``, by Temporal's clock.
+
+    Its provider repeats its first answer to a refund's key, and pays again for each new key.
+    """
+
+    delay: timedelta
+    lands_at: datetime | None = None
+    refunded_after: list[timedelta] = field(default_factory=list[timedelta])
+    answers: dict[str, bool] = field(default_factory=dict[str, bool])
+
+    def send(self) -> Nothing:
+        self.lands_at = activity.info().scheduled_time + self.delay
+        raise ToolUnavailable("504 from the gateway")
+
+    def has_landed(self) -> bool:
+        return self.lands_at is not None and activity.info().scheduled_time >= self.lands_at
+
+    def refund(self, key: str) -> Undone:
+        if key not in self.answers:
+            self.answers[key] = self.has_landed()
+            if self.lands_at is not None and self.has_landed():
+                self.refunded_after.append(activity.info().scheduled_time - self.lands_at)
+        return Undone(effective=self.answers[key])
+
+    def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
+        async def refund(call: StepContext, _args: Nothing, _result: Nothing | None) -> Undone:
+            return self.refund(call.key)
+
+        async def find() -> Nothing | None:
+            return Nothing() if self.has_landed() else None
+
+        execution = Execution(max_attempts=1, on_failure=on_failure)
+
+        @compensable(undo=refund, guarantees=Guarantees(idempotent=True), execution=execution)
+        async def pay(_call: StepContext, _args: Nothing) -> Nothing:
+            """Pay."""
+            return self.send()
+
+        @irreversible(probe=find, approval="never")
+        async def wire(_call: StepContext, _args: Nothing) -> Nothing:
+            """Wire money."""
+            return self.send()
+
+        return Toolset(pay, wire)
+
+
+@asynccontextmanager
+async def skipping(tools: Toolset) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
+    """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
+    async with servers.temporal_skipping(CountermandPlugin(tools)) as server:
+        env = SagaEnv(client=server.client, task_queue="gateway", visibility=False)
+        async with build_worker(env.client, task_queue=env.task_queue):
+            yield env, server
+        await check_workflows(env.client, env.started)
+
+
+async def after_watch(server: WorkflowEnvironment, report: SagaReport) -> SagaReport:
+    """Let the watch pass, and check that no operator was alerted to a slow rollback."""
+    held = server.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}")
+    time_passes = asyncio.create_task(server.sleep(timedelta(hours=1)))
+    ended = await held.result()
+    time_passes.cancel()
+    assert SLOW not in str((await held.fetch_history()).events)
+    return ended.saga
+
+
+@pytest.mark.parametrize("seconds", [0, 25, 290])
+async def test_a_late_payment_is_refunded_once_and_soon(seconds: int) -> None:
+    gateway = Gateway(timedelta(seconds=seconds))
+    async with skipping(gateway.tools()) as (env, server):
+        report = await env.run_plan(PlannedStep(tool="pay"))
+        ended = await after_watch(server, report)
+
+    [residual] = report.for_customer().residuals
+    assert (report.state, residual.status) == (SagaState.COMPENSATING, "watching")
+    assert "still watching for a late request until" in residual.message
+    assert ended.state is SagaState.COMPENSATED
+    [refunded_after] = gateway.refunded_after
+    assert refunded_after < timedelta(seconds=30)
+
+
+async def test_a_saga_does_not_continue_past_a_call_that_may_still_land() -> None:
+    gateway = Gateway(timedelta(minutes=2))
+    async with skipping(gateway.tools(on_failure="continue")) as (env, server):
+        report = await env.run_plan(PlannedStep(tool="pay"))
+        await after_watch(server, report)
+
+    assert report.state is SagaState.COMPENSATING
+    assert len(gateway.refunded_after) == 1
+
+
+async def test_an_irreversible_call_has_no_effect_only_at_the_end_of_its_watch() -> None:
+    async with skipping(Gateway(NEVER).tools()) as (env, server):
+        began = await server.get_current_time()
+        report = await env.run_plan(PlannedStep(tool="wire"))
+        ended = await after_watch(server, report)
+        closed = (await env.client.get_workflow_handle(f"residuals/{report.id}").describe()).close_time
+
+    assert [residual.status for residual in report.residuals] == ["watching"]
+    assert ended.state is SagaState.COMPENSATED
+    assert closed is not None
+    assert closed - began >= timedelta(minutes=5)
