@@ -100,6 +100,14 @@ ALL = {
         ),
         "compensated, but still in effect",
     ),
+    "simulation that watches for a late request only as long as an attempt takes": Mutation(
+        "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
+        (Change("saga/model/tool.py", "max(LATE_WINDOW, self.execution.timeout)", "self.execution.timeout"),),
+    ),
+    "simulation whose checks repeat a key that found nothing": Mutation(
+        "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
+        (Change("saga/execution/step.py", '":again" if is_last else f":again:{no}"', '":again"'),),
+    ),
     "simulation that takes an empty probe for a refusal": Mutation(
         _LATE,
         (
