@@ -56,9 +56,10 @@ class Guarantees:
             call is retried, and can be undone without its result.
         single_write: The tool sends one request that writes, and its client does not repeat it by itself. HTTP 429
             then shows that the call had no effect, so it is made again later, even without a key.
-        rejects_late_calls: The provider refuses a call that arrives after its undo, so no second check is needed.
+        rejects_late_calls: The provider refuses a call that arrives after its undo, so the saga need not watch for one.
         late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
-            default the timeout of an attempt. After this time, a step that was undone is checked a second time.
+            default five minutes, or the timeout of an attempt if that is longer. For this time, a step that was undone
+            is checked again and again in the background, and keeps its locks.
 
     Example::
 
