@@ -1,6 +1,7 @@
 """``RemoteSaga``: the requests to one ``ApplicationSaga``, and its lease. Its coroutines run on the engine's loop."""
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -363,8 +364,11 @@ class RemoteSaga:
             # The janitor may come after this process, which has the undos, is gone.
             await recover(client, self.id, self._engine.options)
             await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
-        else:
-            await settled_or_watching(client, report)
+        elif (await settled_or_watching(client, report)).state is SagaState.COMPENSATING:
+            logging.getLogger("countermand").warning(
+                "saga %s still watches for a late request: run the application or its worker, so that it can undo one",
+                self.id,
+            )
 
     def _forget(self) -> None:
         self._engine.activities.forget(self.id)
