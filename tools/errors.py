@@ -232,6 +232,10 @@ def _cause_of(error: BaseException, already_handled: BaseException | None) -> Ba
     """The error that has led to this one. ``from None`` only hides it from tracebacks, so it still counts."""
     if error.__cause__ is not None:
         return error.__cause__
+    wrapped = [argument for argument in error.args if isinstance(argument, BaseException)]
+    if wrapped and _is_tool_exception(error):
+        # ``raise ToolException(last_error)`` after a loop of retries, where Python has set no context.
+        return wrapped[0]
     if error.__context__ is already_handled:
         return None
     return error.__context__

@@ -377,9 +377,9 @@ class CallMemo:
         """Whether a call of a tool with these arguments has a result."""
         return any(entry.done and (entry.tool, entry.args) == (tool, _fingerprint(args)) for entry in self.entries)
 
-    def has_effects_within(self, parent: Position, graph: str) -> bool:
-        """Whether the graph with this name that the task at ``parent`` runs has had an effect."""
-        return any(is_within(entry.position, parent, graph) for entry in self.effects())
+    def effects_within(self, parent: Position, graph: str) -> list[Entry]:
+        """The effects of the graph with this name that the task at ``parent`` runs."""
+        return [entry for entry in self.effects() if is_within(entry.position, parent, graph)]
 
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
@@ -399,6 +399,13 @@ class CallMemo:
             return independent
         differing = sorted(min(map(refused.differences, later), key=len))
         return f"if a later call of {refused.tool} may replace it, declare alternatives={differing}; {independent}"
+
+    def advice_on_forgotten(self) -> str:
+        """Name a declaration if an agent had stopped early, and its next run has not repeated its effects."""
+        for stop in self.unfinished.continued:
+            if any(stop.is_in_graph_of(entry.position) for entry in self.forgotten()):
+                return f"{stop.reason}; {stop.advice}"
+        return ""
 
     def refusals(self) -> list[str]:
         """Return the refusal messages of the calls that were refused and not tried again."""

@@ -44,12 +44,12 @@ class Reads:
 
     Attributes:
         read_untrusted: Whether this process has made a read with ``untrusted_output``.
-        has_new_ids: Whether tools have returned ids since the last ``dump_ids``.
+        has_unsaved_ids: Whether tools have returned ids since the last ``dump_ids``, outside the thread's messages.
     """
 
     def __init__(self, tools: GraphTools) -> None:
         self.read_untrusted = False
-        self.has_new_ids = False
+        self.has_unsaved_ids = False
         self._tools = tools
         self._tainted = False
         self._owned: dict[str, None] = {}
@@ -66,8 +66,16 @@ class Reads:
         """Whether the run has read text that a third party may have written."""
         return self._tainted
 
-    def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool = False) -> None:
-        """Note a result, or the text of an error. An error may repeat an id, but does not return it."""
+    def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool, in_thread: bool) -> None:
+        """Note a result, or the text of an error.
+
+        Args:
+            tool: The tool that has returned it.
+            args: The call's arguments.
+            result: What it has returned.
+            failed: Whether it is an error. An error may repeat an id, but does not return it.
+            in_thread: Whether the outermost graph's messages have it, so that any later process reads it again.
+        """
         if tool.name == RUN_PLAN_SCRIPT:
             # A model wrote what a script returns. The saga itself knows what its calls have returned.
             return
@@ -78,8 +86,8 @@ class Reads:
                 return
             has_fields = isinstance(result, str) and not tool.trust.untrusted_output
             returned = owned_ids(tool, _fields_in(str(result)) if has_fields else result)
-            if any(id_ not in self._owned for id_ in returned):
-                self.has_new_ids = True
+            if not in_thread and any(id_ not in self._owned for id_ in returned):
+                self.has_unsaved_ids = True
             self._owned |= dict.fromkeys(returned)
             # An id that a call only repeats does not show that ids of its kind come from tools.
             self._kinds |= {id_.partition("/")[0] for id_ in {*returned} - {*used_ids(tool, args)}}
@@ -89,7 +97,7 @@ class Reads:
     def dump_ids(self) -> dict[str, list[str]]:
         """The ids that tools have returned and their kinds, for the process that continues the run."""
         with self._lock:
-            self.has_new_ids = False
+            self.has_unsaved_ids = False
             return {"owned": [*self.state().owned], "kinds": sorted(self._kinds)}
 
     def load_ids(self, dumped: Mapping[str, Sequence[str]]) -> None:
@@ -175,6 +183,7 @@ class Reads:
                 args,
                 result,
                 failed=message.status == "error",
+                in_thread=not in_subgraph,
             )
 
 

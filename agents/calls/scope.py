@@ -100,22 +100,18 @@ class CallScope:
     def _save_after(self, invocation: Invocation) -> Work[None] | None:
         """Return how to store what the policy has learned from a call, if that must precede the next checkpoint.
 
-        After a crash, the graph would otherwise go on with a result that the policy knows nothing of. A model's call
-        in the outermost graph needs no record of its ids, since they are read again from its message.
+        After a crash, the graph would otherwise continue with a result that the policy knows nothing of.
         """
-        task = self.task(invocation.config)
-        is_in_messages = invocation.call_id is not None and task is not None and len(task.position) == 1
-        has_unrecorded_ids = self.transaction.reads.has_new_ids and not is_in_messages
-        if has_unrecorded_ids or invocation.tool.declaration.trust.untrusted_output:
+        if self.transaction.reads.has_unsaved_ids or invocation.tool.declaration.trust.untrusted_output:
             return self.transaction.save_reads
         return None
 
-    def note_invalid(self, name: str, call_id: str | None) -> None:
+    def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
         """Record a call with invalid arguments, which counts as refused."""
         if (task := self.task()) is not None:
             self.transaction.apply_options()
             entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
-            entry.running, entry.refusal = False, f"{name}: its arguments are invalid"
+            entry.running, entry.refusal = False, f"{name}: {why}"
             entry.call_id, entry.excused = call_id, self.may_continue
 
     def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
@@ -165,7 +161,9 @@ class CallScope:
         finally:
             # The text of an error comes from the provider, too.
             failed = not results or error_in(results[0]) is not None
-            transaction.reads.add(tool, args, None if failed else as_json(results[0]), failed=failed)
+            result = None if failed else as_json(results[0])
+            in_thread = invocation.call_id is not None and task is not None and len(task.position) == 1
+            transaction.reads.add(tool, args, result, failed=failed, in_thread=in_thread)
 
     def _watched(self, invocation: Invocation) -> Invocation:
         recorder = self.transaction.recorder

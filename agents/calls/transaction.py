@@ -476,7 +476,7 @@ class Transaction:
         if cause := self.why_unfinished():
             return cause
         if message := memo.why_misjudged():
-            return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
+            return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=memo.advice_on_forgotten())
         return self._why_refused() or (None if self.remote.started else self._why_incomplete())
 
     def _why_refused(self) -> Cause | None:
@@ -492,8 +492,7 @@ class Transaction:
         unfinished = self.memo.unfinished
         if unfinished.stops:
             stop = unfinished.stops[0]
-            advice = f"if the work is complete when that happens, pass wrap(may_end_early=[{stop.agent.path!r}])"
-            return self._stopped_by(CauseKind.ABORTED, stop.reason, advice)
+            return self._stopped_by(CauseKind.ABORTED, stop.reason, stop.advice)
         if unfinished.waiting:
             message = f"the run was paused at {unfinished.waiting[0]}, and has ended without continuing there"
             return self._stopped_by(CauseKind.NOT_COMMITTED, message, KEEP_NODES)

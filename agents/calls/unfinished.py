@@ -50,6 +50,15 @@ class Stop(Frozen):
     reason: str
     may_be_retried: bool = False
 
+    @property
+    def advice(self) -> str:
+        """The declaration with which it would not count."""
+        return f"if the work is complete when that happens, pass wrap(may_end_early=[{self.agent.path!r}])"
+
+    def is_in_graph_of(self, position: Position) -> bool:
+        """Whether a task belongs to the run of a graph in which the agent has stopped."""
+        return is_within(position, self.position[:-1], self.position[-1].graph)
+
     def is_continued_by(self, agent: Agent, position: Position) -> bool:
         """Whether a task takes up the work that has stopped, and is not other work of an agent with the same name."""
         if agent != self.agent:
@@ -71,10 +80,16 @@ class _Note(Frozen):
 
 
 class Unfinished:
-    """The stopped agents and the waiting tasks of one transaction. Any thread may use it."""
+    """The stopped agents and the waiting tasks of one transaction. Any thread may use it.
+
+    Attributes:
+        stops: The agents that have ended early.
+        continued: Those that this process has seen taken up again.
+    """
 
     def __init__(self) -> None:
         self.stops: tuple[Stop, ...] = ()
+        self.continued: tuple[Stop, ...] = ()
         self._midway: set[Agent] = set()
         self._waiting: dict[str, str] = {}
         self._lock = threading.Lock()
@@ -101,7 +116,9 @@ class Unfinished:
     def take_up(self, agent: Agent, position: Position) -> None:
         """Record that an agent works again, at this position."""
         with self._lock:
-            self.stops = tuple(stop for stop in self.stops if not stop.is_continued_by(agent, position))
+            continued = [stop for stop in self.stops if stop.is_continued_by(agent, position)]
+            self.stops = tuple(stop for stop in self.stops if stop not in continued)
+            self.continued = (*self.continued, *continued)
 
     def has_stop_within(self, parent: Position, graph: str) -> bool:
         """Whether an agent has stopped in the graph with this name that the task at ``parent`` runs."""

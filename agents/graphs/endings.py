@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import takewhile
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from langchain_core.messages import AIMessage, ToolCall, ToolMessage
 from langgraph.types import Command
@@ -71,13 +71,19 @@ class Speaker:
     answers: list[AIMessage] = field(default_factory=list[AIMessage])
 
 
-@dataclass(frozen=True)
+@dataclass
 class _OpenCall:
-    """A call that a model has asked for. ``speaker`` is None if only a graph's state has shown the call."""
+    """A call that a model has asked for.
+
+    Attributes:
+        speaker: None if only a graph's state has shown the call.
+        progress: How far it has got, if its tool has no effect. The memo knows that of any other call.
+    """
 
     call: ToolCall
     graph: GraphRun
     speaker: Speaker | None = None
+    progress: Literal["asked", "made", "failed"] = "asked"
 
 
 _CallKey = tuple[str, str | None]
@@ -99,23 +105,38 @@ class Endings:
         self._may_end_early = may_end_early
         self._open: dict[_CallKey, _OpenCall] = {}
         self._closed: set[_CallKey] = set()
-        self._tools_run: set[str] = set()
+        # The names that are tools for an agent, because its earlier calls of them were answered.
+        self._served: set[tuple[Agent, str]] = set()
+        self._stopped_graphs: list[GraphRun] = []
+
+    def model_asked(self, speaker: Speaker, prompt: Sequence[object]) -> None:
+        """Note a prompt. It may have messages that no state has."""
+        graph = speaker.graph
+        self.read(prompt, graph, graph.step)
+        if graph.last_answer is not None:
+            return
+        results = {message.tool_call_id for message in prompt if isinstance(message, ToolMessage)}
+        for stopped in self._stopped_graphs:
+            is_same_work = graph.path[: len(stopped.path)] == stopped.path
+            effects = self._memo.effects_within(stopped.parent, stopped.name)
+            if is_same_work and all(entry.call_id in results for entry in effects):
+                # The agent is asked again with its earlier results, so it has no reason to repeat those calls.
+                self._memo.set_failed(stopped.parent, stopped.name, failed=False)
 
     def model_answered(self, speaker: Speaker, answer: AIMessage) -> None:
         """Note an answer, which takes the place of its agent's earlier ones."""
         speaker.answers.append(answer)
         speaker.graph.last_answer = answer
         self._memo.unfinished.take_up(speaker.agent, speaker.position)
-        # A structured response is a call too, but of no tool.
-        calls_tools = any(self._is_tool(call["name"]) for call in answer.tool_calls)
-        self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
         for key, earlier in self._open.copy().items():
             if earlier.speaker and earlier.speaker.agent == speaker.agent and not self._has_effect(earlier):
                 self._close(key)
+        calls_tools = any(self._is_tool(speaker.agent, call["name"]) for call in answer.tool_calls)
+        self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
         for call in answer.tool_calls:
             self._open[call["name"], call["id"]] = _OpenCall(call, speaker.graph, speaker)
         if reason := why_incomplete(answer):
-            self._stop(speaker, reason, may_be_retried=bool(answer.tool_calls))
+            self._stop(speaker, reason, may_be_retried=bool(answer.tool_calls or answer.invalid_tool_calls))
 
     def model_failed(self, speaker: Speaker, error: BaseException) -> None:
         """Note a failed model call. A middleware or the node may make an answer of the error."""
@@ -125,18 +146,21 @@ class Endings:
     def node_returned(self, speaker: Speaker, output: object) -> None:
         """Note what a node has returned."""
         for update in _updates_in(output):
+            for answer in _tool_messages_in(update):
+                self._note_answer(answer)
             if reason := self._why_early(speaker, update):
                 self._stop(speaker, reason)
 
     def tool_started(self, name: str) -> None:
-        """Note that a tool runs. The memo knows better which calls of a tool with an effect were made."""
-        self._tools_run.add(name)
-        for key, waiting in self._open.copy().items():
-            if waiting.call["name"] == name and not self._has_effect(waiting):
-                self._close(key)
+        """Note that a tool runs. A hand-written tool node does not say for which call."""
+        for left in self._open.copy().values():
+            if left.call["name"] == name and left.progress == "asked":
+                left.progress = "made"
 
     def tool_answered(self, name: str, call_id: str) -> None:
         """Note that a tool has returned the answer to a call."""
+        if left := self._open.get((name, call_id)):
+            self._note_served(left)
         self._close((name, call_id))
 
     def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
@@ -160,9 +184,11 @@ class Endings:
             if answer is None:
                 self._open.setdefault(key, _OpenCall(call, graph))
                 continue
+            if not self._has_effect(_OpenCall(call, graph)):
+                self._note_answer(answer)
+                continue
             # The answers that new input brings along are those of earlier sagas.
-            is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
-            if is_of_this_saga and self._has_effect(_OpenCall(call, graph)):
+            if key in self._open or (self.continues and key not in self._closed):
                 self._refuse(call, graph, step - 1, f"{answer.text:.200}")
             self._close(key)
 
@@ -172,18 +198,35 @@ class Endings:
         if not (failed or unfinished.has_stop_within(graph.parent, graph.name)):
             return
         self._memo.set_failed(graph.parent, graph.name, failed=True)
-        if failed or self._memo.has_effects_within(graph.parent, graph.name):
+        if not failed:
+            self._stopped_graphs.append(graph)
+        if failed or self._memo.effects_within(graph.parent, graph.name):
             unfinished.allow_retry(graph.parent, graph.name)
 
     def run_ended(self) -> None:
         """Account for the calls that are still open. Until now, another node or an outer graph could make them."""
         for left in self._open.copy().values():
             name = left.call["name"]
-            if not self._has_effect(left):
-                if left.speaker is not None and self._is_tool(name):
-                    self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
-            elif not self._memo.has_succeeded(name, self._arguments(left.call, left.graph)):
-                self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
+            if self._has_effect(left):
+                if not self._memo.has_succeeded(name, self._arguments(left.call, left.graph)):
+                    self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
+            elif left.speaker is None:
+                continue
+            elif left.progress == "failed":
+                self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
+            elif left.progress == "asked" and self._is_tool(left.speaker.agent, name):
+                self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
+
+    def _note_answer(self, answer: ToolMessage) -> None:
+        """Note the answer to a call whose tool has no effect."""
+        for left in self._open.copy().values():
+            if left.call["id"] == answer.tool_call_id and answer.name in {None, left.call["name"]}:
+                left.progress = "failed" if answer.status == "error" else "made"
+                self._note_served(left)
+
+    def _note_served(self, left: _OpenCall) -> None:
+        if left.speaker is not None:
+            self._served.add((left.speaker.agent, left.call["name"]))
 
     def _why_early(self, speaker: Speaker, update: Mapping[str, object]) -> str:
         """Return why a node's update ends its agent early, or an empty string if it does not."""
@@ -208,6 +251,9 @@ class Endings:
         path = speaker.agent.path
         # A middleware's name may have brackets, which a pattern would take for a set of characters.
         if any(path == declared or fnmatchcase(path, declared) for declared in self._may_end_early):
+            for key, left in self._open.copy().items():
+                if left.graph is speaker.graph and not self._has_effect(left):
+                    self._close(key)
             return
         stop = Stop(agent=speaker.agent, position=speaker.position, reason=reason, may_be_retried=may_be_retried)
         self._memo.unfinished.stop(stop)
@@ -234,8 +280,9 @@ class Endings:
     def _has_effect(self, left: _OpenCall) -> bool:
         return self._tools.has_effect(left.call["name"], in_subgraph=bool(left.graph.parent))
 
-    def _is_tool(self, name: str) -> bool:
-        return name in self._tools_run or self._tools.is_known(name)
+    def _is_tool(self, agent: Agent, name: str) -> bool:
+        """Whether an agent's call expects an answer. A structured response, or a signal to stop, is a call too."""
+        return self._tools.is_known(name) or (agent, name) in self._served
 
 
 def _updates_in(output: object) -> Iterator[Mapping[str, object]]:
@@ -250,6 +297,13 @@ def _updates_in(output: object) -> Iterator[Mapping[str, object]]:
                 yield from _updates_in(part)
         case _:
             pass
+
+
+def _tool_messages_in(update: Mapping[str, object]) -> Iterator[ToolMessage]:
+    """The answers to calls in an update, under whichever key its graph keeps them."""
+    for value in update.values():
+        items = value if isinstance(value, list) else [value]
+        yield from (item for item in items if isinstance(item, ToolMessage))
 
 
 def _last_answer_in(update: Mapping[str, Any]) -> AIMessage | None:

@@ -45,6 +45,11 @@ class KeptReads:
         """Whether the run has read untrusted text, and later runs would not know."""
         return self._transaction.reads.is_tainted and not self.knows_taint
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``save`` has something to store."""
+        return self.lacks_taint or self._transaction.reads.has_unsaved_ids
+
     async def is_tainted(self, caller: Caller) -> bool:
         """Whether a run on any branch of the thread has read untrusted text."""
         return await self._thread.read(self._at(_TAINTED), caller) is not None
@@ -63,14 +68,14 @@ class KeptReads:
                 if self.lacks_taint:
                     await self._put(_TAINTED, empty_checkpoint(), caller)
                     self.knows_taint = True
-                if reads.has_new_ids:
+                if reads.has_unsaved_ids:
                     checkpoint = empty_checkpoint()
                     checkpoint["channel_values"] = {"ids": reads.dump_ids()}
                     checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
                     await self._put(_IDS + self._run.name, checkpoint, caller)
             except NotImplementedError:
                 logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
-                reads.has_new_ids = True
+                reads.has_unsaved_ids = True
             except Exception as problem:  # noqa: BLE001 - raised after the rollback
                 self._transaction.fail(problem)
 

@@ -71,7 +71,7 @@ class MalformedCalls:
         return []
 
     def stream_failed(self, chunks: Sequence[AIMessageChunk]) -> None:
-        """Stop the calls of a stream that has raised an error, in case its reader goes on with what it has got."""
+        """Stop the calls of a stream that has raised an error, in case its reader continues with what it has got."""
         if chunks:
             self._incomplete += _merged(chunks).tool_calls
 
@@ -79,7 +79,9 @@ class MalformedCalls:
         """Raise ``ValidationError``, which a ``ToolNode`` gives to the model, if a call must not run."""
         if _CUT_OFF in args or any(_is_same(call, name, args, call_id) for call in self._incomplete):
             if self._tools.has_effect(name, in_subgraph=True):
-                (current_scope() or self._scope).note_invalid(name, call_id)
+                (current_scope() or self._scope).note_invalid(
+                    name, call_id, "the model did not finish writing this call"
+                )
             _reject(name, _AGAIN)
         if call_id in self._made_once:
             _reject(name, "this call is a copy of another with the same id, and was not run")

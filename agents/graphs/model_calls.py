@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -39,18 +39,29 @@ class _Call:
     chunks: list[AIMessageChunk] = field(default_factory=list[AIMessageChunk])
 
 
-def model_handlers(scope: CallScope, *, refuses_cut_off: bool = True) -> list[BaseCallbackHandler]:
-    """The handlers for a run. They precede any that reads an answer's calls. A team refuses cut-off calls itself."""
-    return [_ModelWatcher(scope, refuses_cut_off=refuses_cut_off), _AsyncGate(scope.transaction)]
+OnAnswer = Callable[[UUID, AIMessage], None]
+
+
+def model_handlers(scope: CallScope, on_answer: OnAnswer | None = None) -> list[BaseCallbackHandler]:
+    """The handlers for a run.
+
+    Args:
+        scope: The run's scope.
+        on_answer: Gets the id of a model's LangChain run, and its answer once that is corrected. A handler of its own
+            could get the answer before that: LangChain does not keep the order of handlers. A team passes none, and
+            corrects its answers itself.
+    """
+    return [_ModelWatcher(scope, on_answer), _AsyncGate(scope.transaction)]
 
 
 class _ModelWatcher(BaseCallbackHandler):
     run_inline = raise_error = True
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
-    def __init__(self, scope: CallScope, *, refuses_cut_off: bool) -> None:
+    def __init__(self, scope: CallScope, on_answer: OnAnswer | None) -> None:
         self._transaction = scope.transaction
-        self._malformed = MalformedCalls(scope) if refuses_cut_off else None
+        self._malformed = MalformedCalls(scope) if on_answer else None
+        self._on_answer = on_answer
         self._calls: dict[UUID, _Call] = {}
 
     @override
@@ -112,6 +123,8 @@ class _ModelWatcher(BaseCallbackHandler):
             with suppress(Exception):  # The call itself reports it.
                 self._transaction.apply_options()
                 decisions.announce_step = True
+        if self._on_answer:
+            self._on_answer(run_id, answer)
 
     @override
     def on_tool_start(

@@ -92,12 +92,11 @@ class Run:
         if served:
             self.watcher.endings.continues = served.continues
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
-        self._options, self._handlers = options, model_handlers(self.scope)
+        self._options, self._handlers = options, model_handlers(self.scope, self.watcher.model_answered)
         self._recorder = self.transaction.recorder if owns else None
         if self._recorder is not None:
             self._recorder.begin(start.graph, start.input, config, start.context)
-            # First, since the next handler changes an answer that is cut off.
-            self._handlers.insert(0, self._recorder)
+            self._handlers.append(self._recorder)
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
         self.transaction.unfinished.add(self)
 
@@ -117,15 +116,11 @@ class Run:
     @property
     def must_save(self) -> bool:
         """Whether ``save`` has to run before the next chunk, since the reader may never ask for another."""
-        return self._must_pause or self._must_taint
+        return self._must_pause or (self._kept is not None and self._kept.is_behind)
 
     @property
     def _must_pause(self) -> bool:
         return self._root.interrupted and self._root.resumable and not self._paused
-
-    @property
-    def _must_taint(self) -> bool:
-        return self._kept is not None and self._kept.lacks_taint
 
     @property
     def _session_limit(self) -> Limit:
@@ -252,7 +247,7 @@ class Run:
             self.input = command if command.update else replace(command, update={"messages": update})
 
     async def save(self, caller: Caller) -> None:
-        """Store what a later run has to know: that the thread is tainted, and that the saga waits to be resumed."""
+        """Store what a later run has to know: what this one has read, and that the saga waits to be resumed."""
         if self._kept:
             await self._kept.save(caller)
         if self._must_pause:

@@ -6,8 +6,7 @@ from itertools import takewhile
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from langchain_core.messages import BaseMessage, HumanMessage, ToolMessage
-from langchain_core.outputs import LLMResult
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from typing_extensions import override
@@ -26,7 +25,6 @@ from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.calls.unfinished import Agent
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, undo_to
 from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
-from countermand.agents.graphs.model_calls import answer_in
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
@@ -206,17 +204,15 @@ class TaskWatcher(GraphCallbackHandler):
                 return
             speaker = Speaker(Agent("/".join(path)), speaker.position, speaker.graph)
         self._speakers[run_id] = speaker
-        self.endings.read(messages[0], execution.graph, execution.graph.step)
+        self.endings.model_asked(speaker, messages[0])
 
     @override
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if (speaker := self._speakers.pop(run_id, None)) and is_failure(error):
             self.endings.model_failed(speaker, error)
 
-    @override
-    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        if (answer := answer_in(response)) is None:
-            return
+    def model_answered(self, run_id: UUID, answer: AIMessage) -> None:
+        """Note the answer of the model call with this id."""
         if speaker := self._speakers.pop(run_id, None):
             self.endings.model_answered(speaker, answer)
         if (self._memo.entries or self._memo.unfinished.stops) and not self._transaction.remote.started:
@@ -226,7 +222,7 @@ class TaskWatcher(GraphCallbackHandler):
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
         for name in (call["name"] or "" for call in answer.invalid_tool_calls):
             if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
-                (current_scope() or self.countermand_scope).note_invalid(name, None)
+                (current_scope() or self.countermand_scope).note_invalid(name, None, "its arguments are invalid")
 
     def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
         """The names of the nodes and tools within which a LangChain run takes place."""
@@ -333,6 +329,8 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
         if outer is not None:
+            # The outer graph may get only a summary of what this one's tools have returned.
+            self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
             self._memo.running_graphs.discard((graph.parent, graph.name))
             if is_failure(error) and not graph.name.startswith(DETACHED):
                 self._memo.child_failed(outer.id, graph.name)

@@ -146,6 +146,12 @@ def why_incomplete(answer: AIMessage) -> str:
     reason = _read_reason(answer.response_metadata)
     if reason and not _NORMAL.fullmatch(reason):
         return f"the model's answer ended for the unknown reason {reason[:MAX_SHOWN]!a}"
+    if answer.invalid_tool_calls:
+        return "the model's answer has a call whose arguments are not valid JSON"
+    # A provider sends this in place of a streamed refusal, or of a call that it could not parse.
+    is_blank = not (answer.content or answer.tool_calls or any(answer.additional_kwargs.values()))
+    if reason and is_blank:
+        return FINISH_DESCRIPTIONS[Finish.EMPTY]
     return ""
 
 

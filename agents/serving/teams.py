@@ -118,7 +118,7 @@ class _TeamRun(Run):
         context = TeamContext(
             self._given.name, turn, runner.served, instructions, runner.model, self._admit, self._run_calls, on_text
         )
-        config["callbacks"] = [*model_handlers(scope, refuses_cut_off=False), *self._callbacks]
+        config["callbacks"] = [*model_handlers(scope), *self._callbacks]
         config["configurable"] = config.get("configurable", {}) | {SCOPE: scope}
         end, waits = None, None
         try:

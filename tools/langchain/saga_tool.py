@@ -117,7 +117,7 @@ class Scope(Protocol):
         """Like ``call``, without blocking the event loop."""
         ...
 
-    def note_invalid(self, name: str, call_id: str | None) -> None:
+    def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
         """Note a call with an effect that did not run, because its arguments are invalid."""
         ...
 
@@ -195,7 +195,7 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
             return (), {"arguments": parse(self.wrapped, tool_input, tool_call_id), "call_id": tool_call_id}
         except Exception:
             if (scope := current_scope()) and self.declaration.effect is not Effect.READ:
-                scope.note_invalid(self.name, tool_call_id)
+                scope.note_invalid(self.name, tool_call_id, "its arguments are invalid")
             raise
 
     @override

@@ -210,7 +210,7 @@ async def test_a_broken_answer_is_not_the_end_of_the_work(sagas: Countermand, de
     first = AIMessage("", tool_calls=[{"name": "book", "args": {"what": "seat"}, "id": "1"}])
     model = _Answers(messages=iter([first, AIMessage("Next I", **broken), "Done."]))
 
-    with pytest.raises(SagaRolledBack, match=r"invalid|cut off"):
+    with pytest.raises(SagaRolledBack, match=r"not valid JSON|cut off"):
         await sagas.wrap(create_agent(model, [desk.book])).ainvoke(GO)
 
     assert desk.cancelled == [0]

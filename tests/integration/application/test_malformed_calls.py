@@ -13,6 +13,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_anthropic import ChatAnthropic
 from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableConfig
 from langchain_openai import AzureChatOpenAI, ChatOpenAI
 from pydantic import SecretStr, ValidationError
 
@@ -35,8 +36,9 @@ def openai_events(calls: Calls, *, has_reason: bool) -> Iterator[str]:
         yield event({"tool_calls": [{"index": index, "id": call_id, "function": {"name": "book", "arguments": ""}}]})
         for part in (text[:5], text[5:]):
             yield event({"tool_calls": [{"index": index, "function": {"arguments": part}}]})
+    yield event({"content": "" if calls else "Done."})
     if has_reason:
-        yield event({"content": "" if calls else "Done."}, "tool_calls" if calls else "stop")
+        yield event({}, "tool_calls" if calls else "stop")
 
 
 def anthropic_events(calls: Calls, *, has_reason: bool) -> Iterator[str]:
@@ -50,6 +52,9 @@ def anthropic_events(calls: Calls, *, has_reason: bool) -> Iterator[str]:
         block = {"type": "tool_use", "id": call_id, "name": "book", "input": {}}
         yield event("content_block_start", index=index, content_block=block)
         yield event("content_block_delta", index=index, delta={"type": "input_json_delta", "partial_json": text})
+    if not calls:
+        yield event("content_block_start", index=0, content_block={"type": "text", "text": ""})
+        yield event("content_block_delta", index=0, delta={"type": "text_delta", "text": "Done."})
     if has_reason:
         yield event("message_delta", delta={"stop_reason": "tool_use" if calls else "end_turn"}, usage=usage)
         yield event("message_stop")
@@ -114,6 +119,24 @@ def test_a_node_that_reads_the_stream_itself_is_protected_too(
         sagas.wrap(chain(node)).invoke(GO)
 
     assert desk.made == desk.booked == made
+
+
+def test_a_last_answer_that_broke_off_never_commits_whatever_the_order_of_the_callbacks(
+    sagas: Countermand, desk: Desk
+) -> None:
+    def think(state: Any, config: RunnableConfig) -> None:
+        # Merging two configs puts the handlers into a set.
+        model.with_config(callbacks=config.get("callbacks")).invoke(state["messages"], config, stream=True)
+
+    graph = sagas.wrap(chain(desk.agent("book:flight"), think))
+    for _ in range(8):
+        with (
+            streaming("azure", first_has_reason=False) as model,
+            pytest.raises(SagaRolledBack, match="broke off"),
+        ):
+            graph.invoke(GO)
+
+    assert desk.booked == []
 
 
 def answer(*calls: tuple[str, str]) -> AIMessage:

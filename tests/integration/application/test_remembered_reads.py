@@ -22,9 +22,23 @@ def get_trip() -> dict[str, str]:
     return {"card_id": "mine"}
 
 
+@tool(description="The same, without a declaration.")
+def get_wallet() -> dict[str, str]:
+    return {"card_id": "mine"}
+
+
 @tool(description="Ask a subagent, whose read is not in this thread.")
-def ask_helper() -> str:
-    return create_agent(says(asks("get_trip"), "I have found it."), [get_trip]).invoke(GO)["messages"][-1].text
+def ask_helper(read: str) -> str:
+    helper = create_agent(says(asks(read), "I have found it."), [get_trip, get_wallet])
+    return helper.invoke(GO)["messages"][-1].text
+
+
+READS = {
+    "the agent": [asks("get_trip")],
+    "a subagent": [asks("ask_helper", read="get_trip")],
+    "a subagent's undeclared tool": [asks("ask_helper", read="get_wallet")],
+    "plain code": [],
+}
 
 
 def paying(desk: Desk, **options: Any) -> Any:
@@ -35,13 +49,12 @@ def paying(desk: Desk, **options: Any) -> Any:
     return pay
 
 
-@pytest.mark.parametrize("reader", ["get_trip", "ask_helper", "plain code"])
+@pytest.mark.parametrize("reader", READS)
 @pytest.mark.parametrize(("card", "paid"), [("mine", ["mine"]), ("anothers", [])])
 def test_a_run_that_continues_at_its_call_knows_the_ids_that_were_read(
     sagas: Countermand, desk: Desk, reader: str, card: str, paid: list[str]
 ) -> None:
-    reads = [] if reader == "plain code" else [asks(reader)]
-    model = says(*reads, asks("pay", card_id=card), "Done.")
+    model = says(*READS[reader], asks("pay", card_id=card), "Done.")
     agent: Any = create_agent(model, [get_trip, ask_helper, paying(desk)], interrupt_before=["tools"])
     if reader == "plain code":
         agent = chain(lambda _: get_trip() and None, agent)

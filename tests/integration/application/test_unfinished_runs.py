@@ -72,6 +72,8 @@ def assert_rolled_back(graph: Any, desk: Desk, why: str) -> None:
         ("llm", cut(finish_reason="SAFETY"), "content filter"),
         ("llm", cut(finish_reason="insufficient_system_resource"), "unknown reason 'insufficient_system_resource'"),
         ("llm", cut(finish_reason="lengthstop"), "unknown reason"),
+        ("llm", AIMessage("", response_metadata={"finish_reason": "stop"}), "gave no answer"),
+        ("llm", AIMessage("", invalid_tool_calls=[{"name": "search", "args": "{", "id": "1"}]), "not valid JSON"),
     ],
 )
 def test_an_answer_that_ends_abnormally_rolls_back_in_any_node(
@@ -133,6 +135,28 @@ def test_a_subagent_that_was_cut_off_has_to_be_asked_again(
         sagas.wrap(create_agent(says(FLIGHT, *delegations, "Done."), [desk.book, delegate])).invoke(GO)
 
     assert (desk.made[0], desk.booked) == ("flight", booked)
+
+
+@pytest.mark.parametrize(("keeps_history", "booked"), [(True, ["flight", "hotel"]), (False, [])])
+def test_an_agent_that_is_asked_again_repeats_its_effects_unless_it_sees_their_results(
+    sagas: Countermand, desk: Desk, keeps_history: bool, booked: list[str]
+) -> None:
+    helper = create_agent(says(FLIGHT, cut(), HOTEL, "Done."), [desk.book])
+
+    def work(state: Any) -> object:
+        return helper.invoke(state if keeps_history else GO)
+
+    builder: Any = StateGraph(MessagesState).add_node(work).add_edge(START, "work")
+    builder.add_conditional_edges("work", lambda state: END if state["messages"][-1].text == "Done." else "work")
+
+    advice = ""
+    try:
+        sagas.wrap(builder.compile()).invoke(GO)
+    except SagaRolledBack as rolled_back:
+        advice = str(rolled_back)
+
+    assert (desk.made, desk.booked) == (["flight", "hotel"], booked)
+    assert booked or "may_end_early=['work/model']" in advice
 
 
 def test_a_cut_answer_is_remembered_over_a_pause(sagas: Countermand, desk: Desk) -> None:
@@ -231,6 +255,35 @@ def test_a_call_that_a_router_never_makes_rolls_back(sagas: Countermand, desk: D
     graph = by_hand(desk, "llm", thinking(FLIGHT, last), at_most_one_call).compile()
 
     assert_rolled_back(sagas.wrap(graph), desk, why)
+
+
+@pytest.mark.parametrize(("last", "booked"), [(asks("Delegate", what="hotel"), []), (asks("Complete"), ["flight"])])
+def test_a_last_call_is_unmade_if_the_agents_earlier_ones_of_that_name_were_answered(
+    sagas: Countermand, desk: Desk, last: AIMessage, booked: list[str]
+) -> None:
+    def work(state: Any) -> object:
+        (call,) = state["messages"][-1].tool_calls
+        return {"messages": [ToolMessage(str(desk.book(**call["args"])), tool_call_id=call["id"])]}
+
+    think = thinking(asks("Delegate", what="flight"), last)
+    builder: Any = StateGraph(MessagesState)
+    builder.add_node("boss", think).add_node(work).add_edge(START, "boss").add_edge("work", "boss")
+    builder.add_conditional_edges("boss", lambda state: "work" if len(state["messages"]) == 2 else END)
+
+    with suppress(SagaRolledBack):
+        sagas.wrap(builder.compile()).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["flight"], booked)
+
+
+def test_a_return_direct_tool_that_has_failed_finishes_nothing(sagas: Countermand, desk: Desk) -> None:
+    @tool(description="Show the ticket.", return_direct=True)
+    def present(text: str) -> str:
+        return text
+
+    agent = create_agent(says(FLIGHT, asks("present")), [desk.book, present])
+
+    assert_rolled_back(sagas.wrap(agent), desk, "call of present failed")
 
 
 def test_a_call_that_plain_code_declines_counts_as_refused(sagas: Countermand, desk: Desk) -> None:

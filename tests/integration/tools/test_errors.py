@@ -66,6 +66,15 @@ def from_none(call: Call) -> None:
         raise ToolException("it failed") from None
 
 
+def after_retries(call: Call) -> None:
+    errors: list[Exception] = []
+    try:
+        call()
+    except Exception as error:  # noqa: BLE001
+        errors.append(error)
+    raise ToolException(*errors)
+
+
 def subclass(call: Call) -> None:
     try:
         call()
@@ -77,7 +86,7 @@ def nested(call: Call) -> None:
     subclass(partial(from_none, call))
 
 
-@pytest.fixture(params=[direct, explicit, implicit, from_none, subclass, nested])
+@pytest.fixture(params=[direct, explicit, implicit, from_none, after_retries, subclass, nested])
 def wrap(request: pytest.FixtureRequest) -> Wrapper:
     return request.param
 

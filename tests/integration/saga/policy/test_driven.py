@@ -109,7 +109,10 @@ async def test_an_approved_call_is_made_beside_one_that_is_yet_to_be_approved(
     driven = opened()
     await driven.begin()
     for _ in range(5):  # Most pairs arrive in one workflow task, and so overlap.
-        approved = entry_points.request(wire, {"account": account}).model_copy(update={"approved": True})
+        first = entry_points.request(wire, {"account": account})
+        question = (await driven.call(first)).approval
+        assert question is not None
+        approved = first.model_copy(update={"id": f"{first.id}-again", "approved": True, "question": question.id})
         made, asked = await asyncio.gather(
             *map(driven.call, (approved, entry_points.request(wire, {"account": account})))
         )
