@@ -206,7 +206,7 @@ def _with_advice(text: str, advice: str) -> str:
     if len(line) > room:
         line = f"{line[:room]} …"
     if line != text.strip():
-        activity.logger.warning("the full error of the provider: %s", text)
+        activity.logger.warning("the full error of the provider: %s", masked_for_log(text))
     return f"{line.rstrip('.: ')}. {advice}"
 
 

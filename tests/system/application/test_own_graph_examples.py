@@ -30,7 +30,8 @@ async def test_an_example_is_rolled_back(
 
     ending, *bookings = capsys.readouterr().out.splitlines()
     assert ending.startswith("compensated: ")
-    assert ending.endswith("no cars left in Oslo")
+    # The advice for the developer follows in brackets.
+    assert ending.partition(" (")[0].endswith("no cars left in Oslo")
     assert bookings == ["flight-Oslo cancelled", "hotel-Oslo cancelled"]
     if name == "deep_agent":
         state = example["agent"].get_state({"configurable": {"thread_id": "1"}})
