@@ -70,7 +70,8 @@ def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
     for task, channel, value in writes:
         if channel == _INTERRUPT and task not in finished:
             pending += value if isinstance(value, Sequence) else [value]
-    return tuple(pending)
+    # The interrupt of a ``@task`` is also that of the task that has called it.
+    return tuple({interrupt.id: interrupt for interrupt in pending}.values())
 
 
 def has_unaddressed_answer(saved: CheckpointTuple) -> bool:

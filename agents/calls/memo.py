@@ -178,6 +178,9 @@ class CallMemo:
         self.decision = Decision.model_validate(notes.pop("decision", {}))
         unfinished = notes.pop(_UNFINISHED, {})
         self.unfinished.load({} if committed_in else unfinished)
+        if unfinished and not (committed_in or finishes):
+            # The saga has this note, and must hear when nothing is unfinished any more.
+            self._sent[_UNFINISHED] = unfinished
         notes.pop(RISK, None)
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
         self.undeclared.update(() if committed_in else undeclared)
@@ -431,6 +434,7 @@ class CallMemo:
                 [each.identity for each in self.forgotten()],
                 self.why_misjudged(),
                 self.unfinished.stops,
+                self.unfinished.waiting,
             )
 
     def forgotten(self) -> list[Entry]:

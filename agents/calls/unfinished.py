@@ -161,7 +161,7 @@ class Unfinished:
             self._waiting.pop(_without_steps(position), None)
 
     def dismiss_waiting(self, run: str) -> None:
-        """Record that the application has chosen what a run does next, in place of the tasks that have paused it."""
+        """Record that a run no longer waits for the tasks that have paused it."""
         with self._lock:
             self._waiting = {task: path for task, path in self._waiting.items() if not task.startswith(f"{run}/")}
 

@@ -376,9 +376,9 @@ class Run:
             stamp = await self._resume(thread, origin, caller)
             if origin.edits or thread.checkpoint_id:
                 self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
-                if not origin.is_paused_here:
-                    # An update may have answered in a task's place, and a fork may never reach that task.
-                    transaction.memo.unfinished.dismiss_waiting(stamp.run)
+            if not origin.is_paused_here:
+                # The tasks have run before a crash, an update has answered for them, or a fork may never reach them.
+                transaction.memo.unfinished.dismiss_waiting(stamp.run)
         elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
             stamp = await self._continue(origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)

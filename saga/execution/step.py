@@ -283,8 +283,13 @@ class Step:
             return False
         if self.tool.repeatable or self.tool.undoes_by_key:
             return True
+        if self.outcome is not Outcome.UNKNOWN:
+            return False
+        if self.check is not None and not self.tool.guarantees.single_write:
+            # A client that gets no answer may send its request again, so a late one need not be the only one.
+            return True
         # It had one attempt. If that was found, no other can arrive.
-        return self.outcome is Outcome.UNKNOWN and not self.was_undone
+        return not self.was_undone
 
     @property
     def window(self) -> timedelta:

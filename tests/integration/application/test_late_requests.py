@@ -1,6 +1,5 @@
 """An application does not wait while a saga watches for a late request, and does not repeat the call meanwhile."""
 
-import time
 from contextlib import suppress
 from typing import Any
 
@@ -9,7 +8,6 @@ from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
-from countermand.saga.model.retries import SHORT_WAIT
 from tests.support.own_graphs import GO, THREAD, Desk
 
 
@@ -23,14 +21,14 @@ def behind_gateway(sent: list[str]) -> Any:
     return open_ticket
 
 
-def test_neither_the_caller_nor_an_exit_waits_for_the_watch(sagas: Countermand) -> None:
-    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+def test_neither_the_caller_nor_an_exit_waits_for_the_watch(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture
+) -> None:
+    script = Countermand(name="short-lived", settings=sagas.settings)
+    with script, pytest.raises(SagaRolledBack) as raised, script.transaction():
         behind_gateway([])("printer")
 
-    began = time.monotonic()
-    sagas.close()
-
-    assert time.monotonic() - began < SHORT_WAIT.total_seconds()
+    assert f"saga {raised.value.report.id} still watches for a late request" in caplog.text
     assert raised.value.report.state is SagaState.COMPENSATING
     assert [residual.status for residual in raised.value.report.residuals] == ["watching"]
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import task
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy, interrupt
 from pydantic import ValidationError
@@ -121,6 +122,23 @@ def test_a_nodes_own_questions_and_its_approvals_get_their_own_answers(sagas: Co
         graph.invoke(given, THREAD)
 
     assert (desk.made, desk.cancelled) == (["seat", "room"], [])
+
+
+def test_the_approval_of_a_task_is_one_question(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+
+    @task
+    def book() -> object:
+        return desk.book("seat")
+
+    def node(_state: object) -> None:
+        book().result()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    for given in (GO, _decide("approve")):
+        graph.invoke(given, THREAD)
+
+    assert desk.booked == ["seat"]
 
 
 def test_an_answer_that_names_neither_of_two_questions_loses_nothing(sagas: Countermand) -> None:

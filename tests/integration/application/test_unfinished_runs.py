@@ -430,6 +430,20 @@ def test_a_release_that_renames_the_waiting_node_commits_no_half(
     assert booked or "keep a node" in error
 
 
+def test_an_agent_that_has_finished_after_a_pause_stays_finished_after_the_next(sagas: Countermand, desk: Desk) -> None:
+    builder: Any = StateGraph(MessagesState).add_node("fly", desk.agent("book:flight"))
+    builder.add_node("write", thinking(cut(), "Done.")).add_node("ask", _ask)
+    builder.add_edge(START, "fly").add_edge("fly", "write").add_edge("write", "ask")
+    builder.add_conditional_edges("ask", lambda state: END if state["messages"][-1].text == "Done." else "write")
+    graph = sagas.wrap(builder.compile(InMemorySaver(), interrupt_after=["write"]))
+
+    # The last pause is at the breakpoint, when nothing is unfinished.
+    for given in (GO, None, Command(resume=True), None, Command(resume=True)):
+        graph.invoke(given, THREAD)
+
+    assert (graph.get_state(THREAD).next, desk.booked) == ((), ["flight"])
+
+
 def test_the_application_may_answer_in_the_waiting_nodes_place(sagas: Countermand, desk: Desk) -> None:
     graph = sagas.wrap(_release(desk, "question", "ask", InMemorySaver()))
     graph.invoke(GO, THREAD)

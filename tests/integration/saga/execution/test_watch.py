@@ -122,6 +122,27 @@ async def test_a_late_payment_is_refunded_once_and_soon(seconds: int) -> None:
     assert refunded_after < timedelta(seconds=30)
 
 
+async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> None:
+    arrivals: list[datetime] = []
+
+    async def find() -> Nothing | None:
+        return Nothing() if arrivals and arrivals[0] <= activity.info().scheduled_time else None
+
+    async def close(result: Nothing) -> None:
+        del result, arrivals[0]
+
+    @compensable(undo=close, probe=find)
+    async def open_ticket(_call: StepContext, _args: Nothing) -> Nothing:
+        """Open a ticket."""
+        arrivals.extend(activity.info().scheduled_time + timedelta(seconds=delay) for delay in (3, 25))
+        raise ToolUnavailable("504 from the gateway, twice")
+
+    async with skipping(Toolset(open_ticket)) as (env, server):
+        ended = await after_watch(server, await env.run_plan(PlannedStep(tool="open_ticket")))
+
+    assert (ended.state, arrivals) == (SagaState.COMPENSATED, [])
+
+
 async def test_a_saga_does_not_continue_past_a_call_that_may_still_land() -> None:
     gateway = Gateway(timedelta(minutes=2))
     async with skipping(gateway.tools(on_failure="continue")) as (env, server):
