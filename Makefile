@@ -53,7 +53,7 @@ setup: $(DEV) ## set up .venv with everything that development needs
 # The exit codes 3 to 8 say how a conversation ended (docs/reference/cli.md). They are not errors of make.
 UNLESS_OUTCOME = || { code=$$?; case $$code in [3-8]) ;; *) exit $$code ;; esac; }
 
-chat: $(RUN) ## chat with the order agent (starts its own servers, needs no configuration)
+chat: $(RUN) ## chat with the four agents of the order desk (starts its own servers, needs no configuration)
 	@$(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
@@ -62,7 +62,7 @@ web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own serv
 # Servers of its own, because running ones have a worker without these packs.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
 	@COUNTERMAND_TOOLS=order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS \
-	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real $(UNLESS_OUTCOME)
+	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.

@@ -19,7 +19,7 @@ with workflow.unsafe.imports_passed_through():
 
     from countermand.agents.context.messages import Message
     from countermand.agents.models.resolve import resolve_model
-    from countermand.agents.team.definition import CONFIRMED, tool_schemas
+    from countermand.agents.team.team import CONFIRMED, tool_schemas
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext

@@ -47,7 +47,7 @@ if size == 0 then return false end
 if tonumber(ARGV[2]) > 0 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end
 return redis.call('GET', KEYS[1])
 """
-# At an equal version the caller wins: its value comes from the workflow.
+# At an equal version the caller wins: its value comes from the source of truth.
 _WRITE = """
 local head = redis.pcall('GETRANGE', KEYS[1], 0, 16)
 local stored = type(head) == 'string' and tonumber(string.match(head, '^(%d+)\\n'))
@@ -106,7 +106,7 @@ class ContextCache:
         return CacheCounters.model_validate(self._counts)
 
     async def get(self, ref: ContextRef) -> Context | None:
-        """Exactly the context that ``ref`` names, or None: then read it from the workflow."""
+        """Exactly the context that ``ref`` names, or None: then read it from the database."""
         near = self._near.get(ref.digest)
         if near is not None:
             context = Context.from_canonical(near)
@@ -127,7 +127,7 @@ class ContextCache:
         return stored
 
     async def latest(self, session: str) -> Context | None:
-        """The session's context in Redis, possibly a turn behind the workflow. For readers, not for turns."""
+        """The session's context in Redis, possibly a turn behind the database. For readers, not for turns."""
         stored = await self._contexts.read(session)
         if stored is None:
             return None

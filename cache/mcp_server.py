@@ -1,6 +1,6 @@
 """The MCP server for sessions: other agents and tools read contexts, facts and feeds, and store facts.
 
-A cached context may be a turn behind the workflow, as its version shows.
+A cached context may be a turn behind the database, as its version shows.
 """
 
 import logging
@@ -50,7 +50,7 @@ class SessionReader(Protocol):
         ...
 
     async def context(self, session: str) -> Context | None:
-        """The session's context, from its workflow."""
+        """The session's newest context, from the database."""
         ...
 
     async def facts(self, session: str) -> Facts | None:
@@ -66,8 +66,8 @@ class SessionReader(Protocol):
         ...
 
 
-Source = Literal["cache", "workflow"]
-"""Where a result came from: the cache, which may be slightly behind the workflow, or the workflow."""
+Source = Literal["cache", "database", "workflow"]
+"""Where a result came from. The cache may be slightly behind the database's contexts and the workflow's facts."""
 
 
 class ContextView(Frozen):
@@ -151,7 +151,7 @@ class _Handlers:
         return SessionList(sessions=await self._sessions.list_sessions())
 
     async def get_context(self, session: Name) -> ContextView:
-        """Read a session's messages. A result from the cache may be a turn behind the workflow."""
+        """Read a session's messages. A result from the cache may be a turn behind."""
         cached = await self._cache.latest(session)
         if cached is not None:
             return _view(cached, "cache")
@@ -159,7 +159,7 @@ class _Handlers:
         if context is None or context.tenant != self._cache.tenant:
             raise _not_found("session", session)
         await self._cache.put(context.ref, context)
-        return _view(context, "workflow")
+        return _view(context, "database")
 
     async def get_facts(self, session: Name) -> FactList:
         """Read a session's facts with their versions. A result from the cache may be a minute behind the workflow."""

@@ -31,7 +31,7 @@ class ContextRef(Frozen):
 
 
 class Versioned(Frozen):
-    """A part of a session's state at one version. The workflow is the source of truth."""
+    """A part of a session's state at one version, of which the cache has a copy."""
 
     schema_version: Literal[1] = 1
     tenant: Name
@@ -60,10 +60,12 @@ class Context(Versioned):
     """A session's conversation. Messages are JSON objects, which the cache does not interpret.
 
     ``state`` is the output of the session's graph besides its messages. It never has the graph's private state.
+    ``carried`` is what only the next turn reads; no reader of the conversation gets it.
     """
 
     messages: tuple[JsonObject, ...]
     state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
+    carried: JsonObject = Field(default={}, exclude_if=lambda carried: not carried)
 
     @property
     def ref(self) -> ContextRef:

@@ -1,7 +1,7 @@
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware as KeepOpenMiddleware
 from countermand.agents.graphs.builtin_tools import abort_transaction as abort_transaction
-from countermand.agents.team.definition import Agent as Agent
-from countermand.agents.team.definition import Team as Team
+from countermand.agents.team.agent import Agent as Agent
+from countermand.agents.team.team import Team as Team
 from countermand.application.block import TransactionBlock as TransactionBlock
 from countermand.application.client import Countermand as Countermand
 from countermand.application.conversation import Conversation as Conversation

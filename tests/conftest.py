@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.agents.team.packs import Pack
+from countermand.agents.packs import Pack
 from countermand.saga.model.toolset import Toolset
 from tests.support import ast_parse, overhead
 from tests.support.toolset import SHARED

@@ -127,7 +127,7 @@ def compensable(
             replace it, such as ``["hotel"]``. By default only the same arguments do, or valid ones after invalid ones.
         refused_if: Returns True for a result that means "no effect"; any other result is a success. Without this, the
             outcome of a result that looks like an error is unknown.
-        record: Picks what the saga keeps of a result: what the undo gets, and also a team or a run that is resumed.
+        record: Picks what the saga keeps of a result: what the undo gets, and also a run that is resumed.
         options: See ``ToolOptions``.
 
     Returns:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import uuid
 from abc import ABC, abstractmethod
 from collections import ChainMap
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -17,17 +18,18 @@ from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError
-from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
 from typing_extensions import override
 
 from countermand.agents.calls.caller import Caller, Job
-from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.execution.activity_calls import LateAttempts, LateResult
+from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions, StepContext
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
@@ -42,6 +44,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _CALLER_LEFT = "not run, because its caller stopped waiting"
+
+_CONCURRENT_CALLS = 10_000
+"""No limit in practice: the activity of a call only waits for its caller."""
 
 
 class Handoff:
@@ -231,7 +236,8 @@ class Engine(ABC):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tools: Toolset, activities: ToolActivities, queue: str) -> None:
         self._loop, self.tools, self.activities = loop, tools, activities
-        self.task_queue = self.own_queue = queue
+        self.task_queue = queue
+        self.own_queue = f"{queue}-calls-{uuid.uuid4().hex[:12]}"
         self.environment: dict[str, str] = {}
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self.options, self.transactions = SagaOptions(), WeakSet[object]()
@@ -248,6 +254,24 @@ class Engine(ABC):
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
+
+    def worker_for_calls(self, client: Client, interceptors: Sequence[Interceptor] = ()) -> Worker:
+        """Create the worker of ``own_queue``."""
+        # Without the plugin, whose activities would hide a tool of the same name.
+        plain = Client(
+            client.service_client,
+            namespace=client.namespace,
+            data_converter=client.data_converter,
+            interceptors=[ToolsetInterceptor(self.tools), *filter(None, [closed_sagas_of(client)])],
+        )
+        return Worker(
+            plain,
+            task_queue=self.own_queue,
+            activities=[self.activities.own],
+            interceptors=[KeepEvidence(self.activities), *interceptors],
+            max_concurrent_activities=_CONCURRENT_CALLS,
+            max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        )
 
     @abstractmethod
     async def client(self) -> Client:

@@ -43,6 +43,7 @@ class Entry(BaseModel):
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
+        done: It has a result, or may have its effect at any time.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
@@ -66,6 +67,7 @@ class Entry(BaseModel):
     interrupts: int = 0
     pivots: bool = False
     done: bool = False
+    has_result: bool = False
     released: bool = False
     superseded: bool = False
     excused: bool = False
@@ -375,6 +377,14 @@ class CallMemo:
             else:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
+
+    def call_beside(self, position: Position, call_id: str | None) -> Entry | None:
+        """The call with a model's id that was made in the same superstep as the task at ``position``."""
+        parent, task = position[:-1], position[-1]
+        for entry in self._within(parent, task.graph, from_step=task.step):
+            if call_id and entry.call_id == call_id and entry.position[len(parent)].step == task.step:
+                return entry
+        return None
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result."""

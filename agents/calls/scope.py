@@ -206,7 +206,8 @@ class CallScope:
         parameters = tool.definition.parameters
         guarded = declared.approval == "always" or any(declared.trust.argument_ids.values())
         needs_step = tool.definition.on_worker or bool(parameters.keys | parameters.contexts)
-        return declared.effect is not Effect.READ or ruled or guarded or needs_step
+        is_ordered = bool(declared.execution.after) or not declared.execution.parallel
+        return declared.effect is not Effect.READ or ruled or guarded or needs_step or is_ordered
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
         """Whether the guard has to judge a read. A saga that was resumed knows of reads that this process does not."""

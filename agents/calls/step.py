@@ -30,6 +30,7 @@ from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import Position
+from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction, logger
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import CallDetails, CallRequest, DescribedTool, Reply, describe
@@ -49,11 +50,12 @@ from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.sizes import json_bytes, over_limit
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import bound
+from countermand.saga.model.toolset import Toolset, bound, tools_of
 from countermand.saga.model.types import Effect, JsonObject, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
+from countermand.saga.policy.ownership import returned_kinds
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.results import ExternalResult, as_plain
@@ -83,6 +85,7 @@ class Task:
         is_retried: Whether another attempt has taken its place.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
+        places: The places of its running calls among those of their message, by the LangChain runs of their tools.
     """
 
     position: Position = ()
@@ -93,6 +96,7 @@ class Task:
     is_retried: bool = False
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
+    places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
 
     @property
     def is_left_over(self) -> bool:
@@ -135,6 +139,7 @@ class StepCall:
             by_model=call_id is not None or task.calls_of(self._tool.name) > 1,
             only_call=task.only_call == self._tool.name,
         )
+        self._is_repeat = bool(entry.shown)
         entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
@@ -156,7 +161,7 @@ class StepCall:
             if not entry.committed_in:
                 transaction.prepare(self._invocation.tool.definition)
             yield
-            entry.done = self._reply.result is not None
+            entry.done = entry.has_result = self._reply.result is not None
             entry.refusal = "" if interrupts(self._raised) else self._reply.error
             if entry.done and entry.identity not in self._task.finished:
                 self._task.finished.add(entry.identity)
@@ -186,6 +191,7 @@ class StepCall:
         await transaction.engine.client()
         while not caller.left:
             try:
+                await self._await_siblings()
                 self._reply = reply = await self._send(caller)
             except PolicyRefused as refusal:
                 self._reply = reply = Reply(error=f"{self._tool.name}: {refusal}")
@@ -235,6 +241,13 @@ class StepCall:
             return result
         return (text, cast("Sequence[object]", result)[1]) if tool.response_format == "content_and_artifact" else text
 
+    async def _await_siblings(self) -> None:
+        """Wait for the calls of the same message that come first. Raises as ``Siblings.await_turn``."""
+        run_manager = self._invocation.run_manager
+        place = self._task.places.get(run_manager.run_id) if run_manager else None
+        if place is not None and not self._entry.done:
+            await place.siblings.await_turn(place.call, self._tool, is_repeat=self._is_repeat)
+
     async def _send(self, caller: Caller) -> Reply:
         transaction, entry, invocation = self._transaction, self._entry, self._invocation
         if transaction.is_finished:
@@ -258,11 +271,13 @@ class StepCall:
                 f"it could not be undone, and this part of the run has had another effect before: {skipped.shown}. "
                 "Code that runs again must first repeat its calls, with the same arguments",
             )
-        checked = transaction.reads.with_id_checks(self._tool, args) if self._by_model else self._tool
+        served_by = await self._served_by()
+        checked = self._with_id_checks(args, served_by) if self._by_model else self._tool
         details = CallDetails(
             identity=entry.identity,
             tool=describe(checked, definition.results.schema() if dry_run else None),
-            queue=transaction.engine.own_queue,
+            # A served run is no better a place than any worker, which also keeps to the rate of the tool's provider.
+            queue=None if transaction.served and served_by else transaction.engine.own_queue,
             environment=(*transaction.engine.environment.items(),),
             seen=reads.state_for_script(tools) if self._script_tools else reads.state_for(self._tool, args),
             reason=last.decision.message if last and isinstance(last.decision, Verdict) else "",
@@ -290,6 +305,21 @@ class StepCall:
         entry.interrupts = len(self._answers.places) or entry.interrupts
         entry.pivots = reply.pivoted if self._script_tools else entry.pivots
         return reply
+
+    async def _served_by(self) -> Toolset | None:
+        """The tools of the application's workers, if the call is for one of them and needs nothing of its graph."""
+        if not self._invocation.tool.definition.on_worker or self._script_tools:
+            return None
+        served = tools_of(await self._transaction.engine.client())
+        return served if served.get(self._tool.name) is self._tool else None
+
+    def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> AnyTool:
+        """The tool, set to refuse the ids that a model may have guessed."""
+        tool = self._transaction.reads.with_id_checks(self._tool, args)
+        if served_by is None:
+            return tool
+        # The types of their results say which ids come from tools, even before any tool has returned one.
+        return tool.with_argument_ids(returned_kinds(self._tool, args, served_by.values()))
 
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga would be rolled back anyway."""

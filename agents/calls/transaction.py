@@ -27,6 +27,7 @@ from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
     PolicyRefused,
+    SagaFailed,
     SagaRolledBack,
     TemporalUnreachable,
     ToolDeclarationError,
@@ -151,6 +152,10 @@ class Served:
     continues: bool = False
     is_lost: bool = False
     undeclared: dict[str, str] = field(default_factory=dict[str, str])
+
+
+Begin = Callable[[TransactionOptions], "Transaction"]
+"""Begins a transaction of an application."""
 
 
 class Reader(Protocol):
@@ -467,8 +472,7 @@ class Transaction:
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
         memo = self.memo
         if isinstance(error, Exception) and not memo.decision.failed_check:
-            kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
-            return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
+            return _cause_of(error)
         if not isinstance(error, Exception | None) or self.unfinished or memo.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
         if reason := memo.decision.failed_check or memo.decision.abort_reason:
@@ -511,3 +515,11 @@ class Transaction:
         except PolicyRefused as refusal:
             return Cause(kind=CauseKind.POLICY, message=str(refusal))
         return None
+
+
+def _cause_of(error: Exception) -> Cause:
+    """Why a run that has raised this error is rolled back."""
+    if isinstance(error, SagaFailed):
+        return error.cause
+    kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
+    return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))

@@ -1,11 +1,9 @@
 """Conversations as langchain messages, in the form that the next model call accepts."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
-from functools import partial
 from itertools import accumulate, takewhile
 from typing import Annotated, TypeVar
 
@@ -14,22 +12,18 @@ from langchain_core.messages import (
     AnyMessage,
     BaseMessage,
     HumanMessage,
-    SystemMessage,
     ToolCall,
     ToolMessage,
 )
-from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter
+from pydantic import Field, PlainSerializer, TypeAdapter
 
-from countermand.agents.team.definition import Agent, Team
-from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.values import EXACT_VALUE, map_texts
 
 MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 MAX_CONVERSATION_BYTES = 600_000
-"""The bytes of conversation that a session keeps (a payload holds 2 MB). Summarizing starts at half this size."""
+"""The bytes of a conversation that its transcript keeps."""
 
 _QUESTION = "I have withdrawn some messages. What is left of them?"
 
@@ -48,7 +42,7 @@ WithoutDefaults = PlainSerializer(_without_defaults)
 Message = Annotated[AnyMessage, WithoutDefaults]
 
 MAX_RESULT = 20_000
-"""Characters of a call's result that the model receives: every model call carries the turn's messages."""
+"""Characters that are kept of a refusal, or of an answer that can't be stored whole."""
 
 Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
 
@@ -56,7 +50,6 @@ Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
 class Notice(StrEnum):
     """The kinds of messages that Countermand writes in the name of the user or the model."""
 
-    REMINDER = "reminder"
     ROLLBACK = "rollback"
     SUMMARY = "summary"
     SETTLEMENT = "settlement"
@@ -115,11 +108,6 @@ def refuse_open_calls(messages: Sequence[AnyMessage], reason: str) -> list[AnyMe
     return [*messages, *(refusal_message(call, reason) for call in open_calls(messages))]
 
 
-def call_ids(messages: Sequence[BaseMessage]) -> set[str]:
-    """The ids of all tool calls of a conversation."""
-    return {call["id"] or "" for message in messages if isinstance(message, AIMessage) for call in message.tool_calls}
-
-
 def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
     """Return a conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
 
@@ -150,71 +138,12 @@ def refusal_message(call: ToolCall, reason: str) -> ToolMessage:
     return ToolMessage(content=content, tool_call_id=call["id"] or "", name=call["name"], status="error")
 
 
-def result_message(call: ToolCall, result: BaseModel) -> ToolMessage:
-    """Report a call's result to the model, truncated if it is long; the ledger has all of it."""
-    return ToolMessage(content=_truncated_json(result), tool_call_id=call["id"] or "", name=call["name"])
-
-
-def _truncated_json(result: BaseModel) -> str:
-    """A result as JSON; if it is too long, its texts are truncated."""
-    text = whole = result.model_dump_json(exclude={EXACT_VALUE})
-    longest = MAX_RESULT
-    while len(text) > MAX_RESULT and longest > 1:
-        longest //= 2
-        text = json.dumps(map_texts(json.loads(whole), partial(cut_text, longest=longest)), ensure_ascii=False)
-    return text[:MAX_RESULT]
-
-
 def cut_text(text: str, longest: int) -> str:
     """Truncate a text to ``longest`` characters and append its original length. A shorter text is unchanged."""
     return f"{text[:longest]} ... (cut: it had {len(text):,} characters)" if len(text) > longest else text
 
 
-# The content of a session's context: the agents' instructions, a summary of the older turns, and the newest ones.
-
-
-class Compaction(Frozen):
-    """A summary that a turn's graph has made, which the session's copy of the conversation adopts.
-
-    Attributes:
-        replaced: How many of the earlier turns' messages the summary replaces.
-        summary: The text that replaces them.
-    """
-
-    replaced: int = 0
-    summary: str = ""
-
-    def of(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
-        """Return ``messages`` with the first ``replaced`` of them replaced by the summary.
-
-        An AI acknowledgement follows the summary, since some providers require alternating roles.
-        """
-        exchange: list[AnyMessage] = [HumanMessage(self.summary), AIMessage("Understood.")] if self.replaced else []
-        return [*(as_notice(message, Notice.SUMMARY) for message in exchange), *messages[self.replaced :]]
-
-
-Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not compaction.replaced)]
-"""Not serialized if nothing was shortened."""
-
-
-def instruction_messages(team: Team) -> list[AnyMessage]:
-    """Return one system message with each agent's instructions. A session's context begins with these messages."""
-    return [SystemMessage(agent.instructions) for agent in team.agents]
-
-
-def with_instruction_digests(team: Team) -> Team:
-    """Return a copy of the team in which each agent's instructions are replaced by their digest.
-
-    A turn looks the full text up in the session's context, with ``find_instructions``.
-    """
-    agents = [agent.model_copy(update={"instructions": digest(agent.instructions)}) for agent in team.agents]
-    return team.model_copy(update={"agents": tuple(agents)})
-
-
-def find_instructions(agent: Agent, context: Sequence[AnyMessage]) -> str:
-    """The text of an agent's instructions, from the context if the agent has only their digest."""
-    texts = [message.text for message in context if isinstance(message, SystemMessage)]
-    return {digest(text): text for text in texts}.get(agent.instructions, agent.instructions)
+# The transcript of a conversation: its newest turns.
 
 
 def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
@@ -257,18 +186,14 @@ class Withdrawn(Frozen):
     remains: tuple[WithdrawnEffect, ...] = ()
 
 
-def cut_back(conversation: Sequence[AnyMessage], turns: int, withdrawn: Withdrawn) -> list[AnyMessage]:
-    """Return the conversation without its last ``turns`` turns, which the user has withdrawn by an edit.
-
-    Settlement notices from those turns are kept, and a new notice lists any of their effects that were not undone.
-    """
-    cut = turn_starts(conversation)[-turns]
-    # They may be about the sagas of messages that are kept.
-    left = [message for message in conversation[cut:] if is_notice(message, Notice.SETTLEMENT)]
+def edit_notices(withdrawn: Withdrawn, settlements: Sequence[AnyMessage]) -> list[AnyMessage]:
+    """Return what takes the place of the turns that an edit has withdrawn: their settlements, and what remains."""
+    notices = [*settlements]
     if withdrawn.remains:
         calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
         text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"
         # Not in the user's name: the policy trusts the values that the user has written.
-        left.append(as_notice(AIMessage(text), Notice.EDIT))
-    question = [as_notice(HumanMessage(_QUESTION), Notice.EDIT)] if left else []
-    return [*conversation[:cut], *question, *left]
+        notices.append(as_notice(AIMessage(text), Notice.EDIT))
+    if not notices:
+        return []
+    return [as_notice(HumanMessage(_QUESTION), Notice.EDIT), *notices]

@@ -26,16 +26,16 @@ from countermand.agents.context.attachments import (
     store_file,
 )
 from countermand.agents.context.messages import Withdrawn, WithdrawnEffect, cut_text
-from countermand.agents.context.session_cache import TEXT
-from countermand.agents.conversation.state import Edit, Say, SessionInput, TurnState, TurnTicket
+from countermand.agents.context.store import TEXT
+from countermand.agents.conversation.state import MAX_INLINE, Edit, Say, SessionInput, StoredText, TurnState, TurnTicket
 from countermand.agents.conversation.workflow import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
-from countermand.agents.team.definition import Team
 from countermand.agents.turn.messages import TOOL_MISSING, TurnInput, TurnResult
+from countermand.agents.turn.served import ServedGraph
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.requests import bounded_gather, if_found, owned_by, read_start_input
+from countermand.saga.history.requests import StoredData, bounded_gather, if_found, owned_by, read_start_input
 from countermand.saga.history.restored import STOPPED
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError, IdempotencyError
@@ -70,8 +70,8 @@ class NotEditable(CountermandError):
     """The message can't be edited, or not now; the conversation was not cut back."""
 
 
-class TeamNotServed(CountermandError):
-    """The team uses a tool that the worker does not serve; the turn was not started."""
+class ToolNotServed(CountermandError):
+    """The graph uses a tool that the worker does not serve; the turn was not started."""
 
 
 class TurnLost(CountermandError):
@@ -79,7 +79,7 @@ class TurnLost(CountermandError):
 
 
 async def read_session(client: Client, session: str) -> SessionInput | None:
-    """Return the start input of a session, which fixes its team and model; None if the session does not exist."""
+    """Return the start input of a session, which fixes its graph and model; None if the session does not exist."""
     return await if_found(read_start_input(client, session, SessionInput))
 
 
@@ -90,8 +90,8 @@ class Chat:
     client: Client
     task_queue: str
     session: str
-    model: str
-    team: Team
+    graph: ServedGraph
+    model: str = ""
     options: SagaOptions = field(default_factory=SagaOptions)
     tenant: str = "default"
     feed: Feed | None = None
@@ -106,12 +106,13 @@ class Chat:
         Raises:
             SessionClosed: The session has ended, or has reached its maximum number of turns.
             SessionBusy: Too many messages are waiting.
-            TeamNotServed: The team uses a tool that the worker does not serve.
+            ToolNotServed: The graph uses a tool that the worker does not serve.
             IdempotencyError: Its user has used the key for another message in this session.
             NotEditable: It is an edit that the session refuses.
         """
         if idempotency_key is not None:
             message = message.model_copy(update={"turn_id": digest([message.by, check_key(idempotency_key)])[-32:]})
+        message = await self._shortened(message)
         while True:
             ticket = await self._send(message, idempotency_key)
             is_running = ticket.is_repeat and ticket.state is TurnState.RUNNING
@@ -121,11 +122,25 @@ class Chat:
             # The turn has closed, but the session has not seen that yet. Wait: a rolled-back turn must run again.
             await asyncio.sleep(POLL_INTERVAL.total_seconds())
 
+    async def _shortened(self, message: Say) -> Say:
+        """Store a long text in a workflow of its own, so that the session's history does not grow with it."""
+        if len(message.text) <= MAX_INLINE:
+            return message
+        stored = StoredText(workflow_id=f"{self.session}/text/{uuid.uuid4().hex}", digest=digest(message.text))
+        await self.client.start_workflow(
+            StoredData.run,
+            message.text,
+            id=stored.workflow_id,
+            task_queue=self.task_queue,
+            search_attributes=owned_by(self.options, Principal(user=message.by, tenant=self.tenant)),
+        )
+        return message.model_copy(update={"text": "…", "stored": stored})
+
     async def _send(self, message: Say, idempotency_key: str | None) -> TurnTicket:
         start = WithStartWorkflowOperation(
             ChatSession.run,
             SessionInput(
-                team=self.team,
+                graph=self.graph,
                 model=self.model,
                 options=self.options,
                 tenant=self.tenant,
@@ -155,14 +170,14 @@ class Chat:
             if refused is not None and refused.type == BUSY:
                 raise SessionBusy(f"session {self.session!r}: {refused.message}") from error
             if refused is not None and refused.type == TOOL_MISSING:
-                raise TeamNotServed(f"the team can't run: {refused.message}") from error
+                raise ToolNotServed(f"the graph can't run: {refused.message}") from error
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
 
     async def check_unchanged(self, name: str) -> None:
         """Check that an existing session has this chat's settings, so that reusing it can't bypass a stricter policy.
 
         Raises:
-            SessionClosed: The session began with another tenant, model or team. Changed instructions are allowed.
+            SessionClosed: The session began with another tenant, model, graph or policy.
         """
         began = await read_session(self.client, self.session)
         if began is not None and _authority(began) != _authority(self):
@@ -187,7 +202,7 @@ class Chat:
             text=text,
             attachments=attachments,
             model=self.model,
-            team=self.team,
+            graph=self.graph,
             principal=Principal(user=by, tenant=self.tenant),
             confirmed=True,
             dry_run=True,
@@ -198,7 +213,7 @@ class Chat:
             GraphTurn.run,
             turn,
             id=f"dry-run-{uuid.uuid4().hex[:12]}",
-            task_queue=self.team.graph.task_queue if self.team.graph else self.task_queue,
+            task_queue=self.graph.task_queue or self.task_queue,
             search_attributes=owned_by(self.options, turn.principal),
         )
 
@@ -230,7 +245,7 @@ class Chat:
     async def report(self, ticket: TurnTicket) -> SagaReport | None:
         """The report of a turn's saga; None if it has not started, or no worker responds."""
         saga_id = ticket.saga_id
-        if self.team.spans_messages:
+        if self.graph.keep_open:
             with suppress(RPCError):
                 relay = (await read_start_input(self.client, saga_id, TurnInput)).relay
                 saga_id = relay.saga if relay else saga_id
@@ -288,8 +303,7 @@ class Chat:
 
 
 def _authority(session: SessionInput | Chat) -> object:
-    team = session.team.model_dump(mode="json", exclude={"agents": {"__all__": {"instructions"}}, "graph": {"lease"}})
-    return session.tenant, session.model, team
+    return session.tenant, session.model, session.graph.authority
 
 
 # Edit a message, or have it answered again: undo the sagas from there on, cut the conversation back, and send it.
@@ -331,7 +345,7 @@ class Editing:
         newest = newest or (await session.query(ChatSession.status)).turns[-1].turn
         # What an earlier edit of this message has left is listed again.
         first = said.withdrawn.first if said.withdrawn else turn
-        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), thread=said.thread)
+        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), context=said.context)
         if problem := await session.query(ChatSession.why_not_editable, edit):
             return cls(chat, edit, said.attachments, problem)
         turns = await bounded_gather(lambda number: _input_of(chat, number), range(newest, first - 1, -1))

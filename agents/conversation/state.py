@@ -1,7 +1,4 @@
-"""The state of a session: what its workflow starts with and continues with, and what its clients send and read.
-
-The field names are part of the histories of running sessions: never rename them.
-"""
+"""The state of a session: what its workflow starts with and continues with, and what its clients send and read."""
 
 import uuid
 from enum import StrEnum
@@ -10,17 +7,18 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand.agents.context.attachments import Attachments
-from countermand.agents.context.messages import Message, Withdrawn
-from countermand.agents.team.definition import Team
-from countermand.agents.turn.messages import InThread, ThreadState
-from countermand.cache.values import Fact
+from countermand.agents.context.messages import Withdrawn
+from countermand.agents.turn.served import ServedGraph
+from countermand.cache.values import ContextRef, Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
-from countermand.saga.policy.limits import SessionState
 
 MAX_TEXT = 16_000
 """Characters of one user message."""
+
+MAX_INLINE = 500
+"""Characters of a message that its session's history has. A longer one is stored elsewhere."""
 
 TURNS_PER_RUN = 200
 """Continue as new long before the limits of a run (2,000 updates, 51,200 events)."""
@@ -40,13 +38,20 @@ class Edit(Frozen):
     Attributes:
         turn: The message that is replaced.
         newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
-        thread: The state of the graph's thread before the replaced message.
+        context: The conversation before the replaced message; None if that was the first.
     """
 
     turn: int
     newest: int
     withdrawn: Withdrawn
-    thread: InThread = ThreadState()
+    context: ContextRef | None = None
+
+
+class StoredText(Frozen):
+    """Where the whole text of a long message is, and its digest."""
+
+    workflow_id: str
+    digest: str
 
 
 class Say(Frozen):
@@ -59,12 +64,14 @@ class Say(Frozen):
     confirmed: bool = False
     by: Sender = None
     edit: Edit | None = Field(default=None, exclude_if=lambda edit: edit is None)
+    stored: StoredText | None = Field(default=None, exclude_if=lambda stored: stored is None)
 
     @property
     def content(self) -> str:
         """A digest of the message, to detect a reused ``turn_id``; short, because a session keeps thousands."""
         files = [file.sha256 for file in self.attachments]
-        return digest([self.text, self.confirmed, self.edit and self.edit.turn, *files])[-16:]
+        text = self.stored.digest if self.stored else self.text
+        return digest([text, self.confirmed, self.edit and self.edit.turn, *files])[-16:]
 
 
 class TurnTicket(Frozen):
@@ -80,31 +87,27 @@ class TurnTicket(Frozen):
 class SessionInput(Frozen):
     """A session's settings, and the state that it carries over when it continues as new."""
 
-    team: Team
-    model: str
+    graph: ServedGraph
+    model: str = ""
     options: SagaOptions = SagaOptions()
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
-    conversation: tuple[Message, ...] = ()
-    said: int = Field(default=0, description="How many messages it has had, with those that were dropped.")
-    version: int = 0
+    context: ContextRef | None = Field(default=None, description="The conversation so far; None before a turn.")
     turn_ids: tuple[str, ...] = ()
     contents: tuple[str, ...] = Field(default=(), description="The ``Say.content`` of each turn.")
     rolled_back: tuple[int, ...] = Field(default=(), description="The turns whose ids may be tried again.")
-    kept_turns: tuple[int, ...] = Field(default=(), description="The turns of the user's messages in ``conversation``.")
-    asked_tools: tuple[str, ...] = Field(default=(), description="The tools whose effects an edit could not undo.")
+    kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
     turns_with_effects: tuple[int, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
     queued: tuple[Say, ...] = ()
     closed: bool = False
     facts: tuple[Fact, ...] = ()
-    session_state: SessionState = SessionState()
-    thread: InThread = ThreadState()
 
 
 class SessionStatus(Frozen):
-    """The status of a session, with its newest turns."""
+    """The status of a session, with its newest turns. ``context`` names the conversation that they have left."""
 
     session: str
-    version: int
+    tenant: str
+    context: ContextRef | None
     turns: tuple[TurnTicket, ...]

@@ -26,13 +26,14 @@ from countermand.saga.model.errors import CountermandError, NoTransaction, ToolD
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import Effect
-from countermand.tools.builtin import plan_script
+from countermand.tools.builtin import plan_script, toolset
 from countermand.tools.builtin import run_script as sandboxed
 from countermand.tools.declaration import Declaration
 from countermand.tools.langchain.declaring import declare_typed
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
 
 run_script: SagaTool = declare_typed(sandboxed.run_script)
+revoke_transaction: SagaTool = declare_typed(toolset.revoke_transaction)
 
 
 # The tool by which a graph goes back within its saga.

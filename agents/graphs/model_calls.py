@@ -24,7 +24,7 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import well_formed
 
 MODEL_NAME = "countermand_model"
-"""The entry of a call's metadata with the name by which a team knows the model."""
+"""The entry of a call's metadata with the name by which a turn has chosen the model."""
 
 _PARTS = ("tool_calls", "invalid_tool_calls", "tool_call_id")
 
@@ -42,14 +42,13 @@ class _Call:
 OnAnswer = Callable[[UUID, AIMessage], None]
 
 
-def model_handlers(scope: CallScope, on_answer: OnAnswer | None = None) -> list[BaseCallbackHandler]:
+def model_handlers(scope: CallScope, on_answer: OnAnswer) -> list[BaseCallbackHandler]:
     """The handlers for a run.
 
     Args:
         scope: The run's scope.
         on_answer: Gets the id of a model's LangChain run, and its answer once that is corrected. A handler of its own
-            could get the answer before that: LangChain does not keep the order of handlers. A team passes none, and
-            corrects its answers itself.
+            could get the answer before that: LangChain does not keep the order of handlers.
     """
     return [_ModelWatcher(scope, on_answer), _AsyncGate(scope.transaction)]
 
@@ -58,9 +57,9 @@ class _ModelWatcher(BaseCallbackHandler):
     run_inline = raise_error = True
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
-    def __init__(self, scope: CallScope, on_answer: OnAnswer | None) -> None:
+    def __init__(self, scope: CallScope, on_answer: OnAnswer) -> None:
         self._transaction = scope.transaction
-        self._malformed = MalformedCalls(scope) if on_answer else None
+        self._malformed = MalformedCalls(scope)
         self._on_answer = on_answer
         self._calls: dict[UUID, _Call] = {}
 
@@ -93,7 +92,7 @@ class _ModelWatcher(BaseCallbackHandler):
 
     @override
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        if (call := self._calls.pop(run_id, None)) and self._malformed:
+        if call := self._calls.pop(run_id, None):
             self._malformed.stream_failed(call.chunks)
 
     @override
@@ -106,9 +105,7 @@ class _ModelWatcher(BaseCallbackHandler):
         # LangChain's clients of real providers name the provider, and all of these say why a stream has ended.
         is_providers_stream = call.streamed and "model_provider" in answer.response_metadata
         reason_expected = is_providers_stream or reports_finish_reason(call.model, streamed=call.streamed)
-        refused = (
-            self._malformed.correct(answer, call.chunks, reason_expected=reason_expected) if self._malformed else []
-        )
+        refused = self._malformed.correct(answer, call.chunks, reason_expected=reason_expected)
         # A name that a model made up may contain personal data.
         cut_off = tuple(
             (name if tools.is_declared(name, in_subgraph=True) else "", _digest(args)) for name, args in refused
@@ -123,15 +120,13 @@ class _ModelWatcher(BaseCallbackHandler):
             with suppress(Exception):  # The call itself reports it.
                 self._transaction.apply_options()
                 decisions.announce_step = True
-        if self._on_answer:
-            self._on_answer(run_id, answer)
+        self._on_answer(run_id, answer)
 
     @override
     def on_tool_start(
         self, serialized: dict[str, Any], input_str: str, *, inputs: dict[str, Any] | None = None, **kwargs: Any
     ) -> None:
-        if self._malformed:
-            self._malformed.check_call(serialized["name"], inputs or {}, kwargs.get("tool_call_id"))
+        self._malformed.check_call(serialized["name"], inputs or {}, kwargs.get("tool_call_id"))
 
 
 class _AsyncGate(AsyncCallbackHandler):

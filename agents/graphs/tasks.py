@@ -1,12 +1,13 @@
 """``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from typing_extensions import override
@@ -20,6 +21,7 @@ from countermand.agents.calls.langgraph_internals import (
 )
 from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Level
 from countermand.agents.calls.scope import TASK, CallScope
+from countermand.agents.calls.siblings import Place, Sibling, Siblings, Status
 from countermand.agents.calls.step import Task, agent_in
 from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.calls.unfinished import Agent
@@ -86,6 +88,7 @@ class TaskWatcher(GraphCallbackHandler):
         self._parents: dict[UUID | None, UUID | None] = {}
         self._tool_names: dict[UUID | None, str] = {}
         self._speakers: dict[UUID, Speaker] = {}
+        self._siblings: dict[object, Siblings] = {}
 
     @override
     def on_chain_start(
@@ -159,6 +162,8 @@ class TaskWatcher(GraphCallbackHandler):
         if (execution := self._within[run_id]) and not execution.task.messages:
             # A resumed run may begin with this task, and the policy must still know what the thread has read.
             execution.task.messages = current_messages()
+        if execution and parent_run_id not in self._tool_names:
+            self._place_call(execution, serialized["name"], kwargs.get("tool_call_id"), run_id)
         if DECLARED not in (metadata or {}):
             scope = current_scope()
             (scope if isinstance(scope, CallScope) else self.countermand_scope).note_undeclared(serialized["name"])
@@ -171,6 +176,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_call(run_id, Status.SUCCEEDED if error_in(output) is None else Status.FAILED)
         if error_in(output) is not None:
             self._note_failure(run_id)
         elif message := message_in(output):
@@ -178,6 +184,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_call(run_id, Status.PAUSED if interrupts(error) else Status.FAILED, error)
         if is_failure(error):
             self._note_failure(run_id)
 
@@ -223,6 +230,43 @@ class TaskWatcher(GraphCallbackHandler):
         for name in (call["name"] or "" for call in answer.invalid_tool_calls):
             if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
                 (current_scope() or self.countermand_scope).note_invalid(name, None, "its arguments are invalid")
+
+    def _place_call(self, execution: _Execution, name: str, call_id: str | None, run_id: UUID) -> None:
+        """Give a call its place among the other calls of its message, if there are any."""
+        asked, answers = _last_calls(execution.task.messages, execution.graph.last_answer)
+        if len(asked) <= 1:
+            return
+        position = execution.task.position
+        # An agent has a task for each call, and another graph one for all. A retry of that one begins again.
+        superstep = (position[:-1], position[-1].graph, position[-1].step)
+        key = (superstep if execution.task.only_call else execution.run_id, *(call["id"] for call in asked))
+        if key not in self._siblings:
+            calls = [self._sibling(call, answers.get(call["id"]), execution) for call in asked]
+            # The tools of a message start in several threads.
+            self._siblings.setdefault(key, Siblings(calls))
+        siblings = self._siblings[key]
+        if call := siblings.begin(name, call_id, execution.id):
+            execution.task.places[run_id] = Place(siblings, call)
+
+    def _sibling(self, call: ToolCall, answer: ToolMessage | None, execution: _Execution) -> Sibling:
+        """Describe a call of a message. It may have ended already, before the run was paused."""
+        in_subgraph = execution.graph is not self.root
+        declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
+        sibling = Sibling(call["name"], call["id"], declared[0] if declared else None)
+        earlier = self._memo.call_beside(execution.task.position, call["id"])
+        if answer is not None:
+            sibling.status = Status.FAILED if answer.status == "error" else Status.SUCCEEDED
+        elif earlier is not None and earlier.refusal and not earlier.released:
+            sibling.status = Status.FAILED
+        elif earlier is not None and earlier.has_result:
+            sibling.status = Status.SUCCEEDED
+        sibling.was_made = earlier is not None and earlier.done
+        return sibling
+
+    def _end_call(self, run_id: UUID, status: Status, error: BaseException | None = None) -> None:
+        execution = self._within.get(run_id)
+        if execution and (place := execution.task.places.pop(run_id, None)):
+            place.siblings.end(place.call, status, error)
 
     def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
         """The names of the nodes and tools within which a LangChain run takes place."""
@@ -377,6 +421,21 @@ class TaskWatcher(GraphCallbackHandler):
 def is_failure(error: BaseException | None) -> bool:
     """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
     return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)
+
+
+def _last_calls(
+    messages: Sequence[object], last_answer: AIMessage | None
+) -> tuple[Sequence[ToolCall], dict[str | None, ToolMessage]]:
+    """Return the calls of a model's last message, and the answers that some of them have by their ids."""
+    answers: dict[str | None, ToolMessage] = {}
+    for message in reversed(messages):
+        if isinstance(message, AIMessage):
+            return message.tool_calls, answers
+        if not isinstance(message, ToolMessage):
+            break
+        answers[message.tool_call_id] = message
+    # The graph keeps its messages under another key.
+    return (last_answer.tool_calls if last_answer else ()), {}
 
 
 def _only_call(inputs: object) -> str | None:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def _with_timeout(timeout: float) -> Mapping[str, Any]:
-    return {"timeout": timeout, "max_retries": 0}
+    return {"timeout": timeout}
 
 
 def _openai_options(timeout: float) -> Mapping[str, Any]:

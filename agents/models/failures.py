@@ -1,14 +1,11 @@
 """Errors of model calls: whether a request was too long, and whether a retry may help."""
 
-from collections.abc import Mapping
-from datetime import timedelta
 from http import HTTPStatus
 
 from langchain_core.exceptions import ContextOverflowError
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.retries import parse_retry_after
 
 
 class ModelUnavailable(CountermandError):
@@ -44,9 +41,3 @@ def is_overflow(error: Exception) -> bool:
 def _status(error: Exception) -> int:
     status: object = getattr(error, "status_code", 0)
     return status if isinstance(status, int) else 0
-
-
-def retry_after(error: Exception) -> float:
-    """The seconds for which the provider has asked its client to wait."""
-    headers: Mapping[str, str] = getattr(getattr(error, "response", None), "headers", {})
-    return (parse_retry_after(headers.get("Retry-After", "")) or timedelta()).total_seconds()

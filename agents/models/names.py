@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import cassette_options
-from countermand.agents.team.packs import Models
+from countermand.agents.packs import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
@@ -47,8 +47,6 @@ def check_model_name(name: str, models: Models) -> None:
         from countermand.agents.models.clients import check_file  # noqa: PLC0415
 
         check_file(name)
-    elif "@" in kind:
-        raise ModelUnavailable(f"the worker does not have the model {name[:80]!r}: serve its team with Pack(teams=...)")
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
         forms = ", ".join([*models, "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")

@@ -31,7 +31,7 @@ from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, Huma
 from langchain_core.messages import ToolCall as ModelCall
 from langchain_core.messages.tool import tool_call_chunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
-from langchain_core.runnables import Runnable
+from langchain_core.runnables import Runnable, ensure_config
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from pydantic import Field, JsonValue, TypeAdapter, model_validator
 from temporalio.exceptions import ApplicationError
@@ -53,12 +53,11 @@ _REFERENCE = re.compile(r"\{\{\s*([\w-]+)(?:\[(\d+)\])?((?:\.\w+)+)(?: or (.+?))
 class OfflineModel(BaseChatModel):
     """The base class of a chat model without a provider, such as a stub that follows rules.
 
-    Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: a
-    ``reminder`` to commit, the report of a ``rollback``, its later ``settlement``, and a ``summary`` of old messages.
+    Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: the
+    report of a ``rollback``, its later ``settlement``, and a ``summary`` of old messages.
 
     Attributes:
         offered: The tools that it may call, in OpenAI's form.
-        agent: The agent that it answers for, if known. A field, since langchain passes no metadata to a stream.
 
     Example::
 
@@ -68,7 +67,11 @@ class OfflineModel(BaseChatModel):
     """
 
     offered: tuple[dict[str, Any], ...] = ()
-    agent: str | None = None
+
+    @property
+    def agent(self) -> str | None:
+        """The name of the agent that it is answering for, if that has one."""
+        return ensure_config().get("metadata", {}).get("lc_agent_name")
 
     @property
     @override

@@ -1,1 +1,1 @@
-"""Runs a team or an application's graph for the turns of conversations and the lines of batches."""
+"""Runs wrapped graphs on workers, for the turns of conversations and the lines of batches."""

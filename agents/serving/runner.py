@@ -1,320 +1,311 @@
 """Runs a served graph as the client of its turn's saga. A turn starts a new run after each wait or lost worker."""
 
 import asyncio
-import contextvars
-import json
-from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextvars import Context
 from copy import copy
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from dataclasses import replace
 from typing import Any, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import AIMessage, AnyMessage, SystemMessage
+from langchain_core.messages import AnyMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
-from langgraph.types import Command, Interrupt
-from pydantic import JsonValue
-from pydantic_core import to_jsonable_python
+from langgraph.types import StateSnapshot
+from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
+from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Finished, Served, Transaction, TransactionOptions
+from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, TransactionOptions
 from countermand.agents.context.attachments import AttachmentReader, user_message
-from countermand.agents.context.messages import Compaction, drop_oldest_turns, provider_messages
-from countermand.agents.context.session_cache import TEXT, ContextReader
-from countermand.agents.graphs.wrap import Wrapping
-from countermand.agents.serving.state import ChatGraph, added_messages, compaction_of, context_for, shown_values
+from countermand.agents.context.messages import from_json, provider_messages
+from countermand.agents.context.store import EXPIRED, TEXT, ConversationStore
+from countermand.agents.graphs.wrap import Wrapping, wrapping_of
+from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.files import check_model_files
+from countermand.agents.serving.loop import GraphLoop
+from countermand.agents.serving.output import Output
+from countermand.agents.serving.state import ChatGraph, added_messages, context_for, servable, shown_values
 from countermand.agents.serving.thread import TAKEOVER_DELAY, TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.serving.waits import resumption, waits_of
 from countermand.agents.turn.messages import ThreadState
-from countermand.agents.turn.workflow import INTERRUPT, GraphTurn, Question, RunInput, RunOutput, Waits, transaction_of
+from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.saga.audit.entries import digest
-from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import PendingStep
-from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import well_formed
-from countermand.tools.langchain import catalog
 
 
-@dataclass(frozen=True)
-class Threads:
-    """Where the runs of a process find their conversations: the checkpoints in ``store``, with ``cache`` in front."""
-
-    store: "BaseCheckpointSaver[Any]"
-    cache: ContextCache | None
-    feed: Feed | None
-    files: AttachmentReader = field(default_factory=AttachmentReader)
-
-
-class Run(ABC):
-    """One run of a graph for a turn: finds its checkpoint and input, runs it, and returns the messages it added."""
-
-    rebuilds_thread = False
-    """Whether the graph has no state but its messages, so that the session's copy can replace a missing thread."""
-
-    def __init__(self, graph: ChatGraph, threads: Threads, given: RunInput, transaction: Transaction) -> None:
-        self._graph, self._threads, self._given, self._turn = graph, threads, given, given.turn
-        self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
-        self._thread, self._tenant = given.turn.session or self._saga.id, given.turn.principal.tenant
-        self._cache = threads.cache and threads.cache.for_tenant(self._tenant)
-        start = transaction_of(given.turn).model_copy(update={"client": given.client})
-        transaction.remote, transaction.earlier = RemoteSaga(transaction.engine, self._saga.id, start), start.earlier
-        transaction.remote.started = True
-        transaction.served = self._served = Served(f"t{given.turn.turn}")
-        self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served, self._is_current)
-        self._activity_id = activity.info().activity_id
-        self._values: dict[str, Any] = {}
-        # The worker's interceptors may watch the run, as for traces.
-        self._callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
-
-    async def run(self) -> RunOutput:
-        """Run the graph until it ends its turn, or has to wait. Call it in an activity."""
-        given, start, head = self._given, self._turn.thread, self._given.checkpoint
-        if head is None:
-            await asyncio.sleep(TAKEOVER_DELAY)
-            head = await asyncio.to_thread(last_checkpoint, self._threads.store, self._thread, given.name)
-        self._served.continues = bool(head)
-        starts_turn = start.digest and not head
-        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and starts_turn else None
-        graph = copy(self._graph)
-        saver = RunSaver(
-            self._threads.store, self._thread, given.name, self._ahead, head=head or start.checkpoint, cached=cached
-        )
-        graph.checkpointer, context = saver, self._turn.context
-        earlier = await ContextReader(self._cache).read(context, self._tenant) if context else []
-        config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
-        if saver.head and cached is None and await saver.aget_tuple(config) is None:
-            if not self.rebuilds_thread:
-                why = "the conversation's state has expired, or was erased: start a new conversation"
-                raise ApplicationError(why, non_retryable=True)
-            saver.head = head = ""
-        if head:
-            first = resumption(given.answers, (await graph.aget_state(config)).interrupts if given.answers else ())
-        else:
-            first = await self._first_input(graph, config, earlier, has_thread=bool(saver.head))
-        output = await self._run_graph(graph, first, config, earlier)
-        if self._turn.session is None and output.waits is None and isinstance(store := self._threads.store, SqlSaver):
-            await asyncio.to_thread(store.retire, self._thread)
-        return await self._with_conversation(output, saver, earlier)
-
-    @abstractmethod
-    async def _run_graph(
-        self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
-    ) -> RunOutput:
-        """Run the graph and return how it ended. Raises if the run was abandoned, or its saga could not be reached."""
-
-    async def _first_input(
-        self, graph: ChatGraph, config: RunnableConfig, earlier: Sequence[AnyMessage], *, has_thread: bool
-    ) -> dict[str, Any]:
-        """Build a turn's input: the messages that the thread lacks (rolled-back turns, notices), then the user's."""
-        turn, kept = self._turn, []
-        if has_thread and isinstance(graph.channels["messages"], LastValue):
-            kept = (await graph.aget_state(config)).values.get("messages", [])
-        told = max(len(earlier) - (turn.said - turn.thread.messages), 0) if has_thread else 0
-        untold = [message for message in earlier[told:] if not isinstance(message, SystemMessage)]
-        *others, last = provider_messages([*untold, user_message(turn.text, turn.attachments)])
-        said = [*others, last.model_copy(update={"id": self._given.name})]
-        return {"messages": [*kept, *[await self._threads.files.inline(message, self._tenant) for message in said]]}
-
-    async def _with_conversation(self, output: RunOutput, saver: RunSaver, earlier: Sequence[AnyMessage]) -> RunOutput:
-        turn, messages, compaction = self._turn, added_messages(self._values, self._given.name), Compaction()
-        thread = ThreadState(checkpoint=saver.head, values=shown_values(self._graph, self._values))
-        if turn.context is not None and output.is_complete:
-            instructions = [message for message in earlier if isinstance(message, SystemMessage)]
-            compaction = compaction_of(self._values, earlier[len(instructions) :])
-            if self._cache is not None:
-                if snapshot := await asyncio.to_thread(saver.snapshot, tenant=self._tenant, version=turn.turn):
-                    await self._cache.put_snapshot(snapshot)
-                    thread = thread.model_copy(update={"digest": snapshot.digest})
-                said = [*compaction.of(earlier[len(instructions) :]), user_message(turn.text, turn.attachments)]
-                conversation = [*instructions, *drop_oldest_turns([*said, *messages])]
-                await ContextReader(self._cache).cache_next(turn.context, self._tenant, conversation, thread.values)
-        return output.model_copy(update={"messages": tuple(messages), "thread": thread, "compaction": compaction})
-
-    async def _stream(
-        self,
-        graph: ChatGraph,
-        first: object,
-        config: RunnableConfig,
-        *modes: str,
-        **options: Any,  # noqa: ANN401 - those of astream
-    ) -> list[Interrupt]:
-        """Run the graph, and return its interrupts."""
-        interrupts: list[Interrupt] = []
-        all_modes: Any = ["values", "updates", *modes]
-        async for part in graph.astream(first, config, stream_mode=all_modes, **options):
-            mode, chunk = cast("tuple[str, Any]", part)
-            if mode == "values":
-                self._values.update(chunk)
-            elif mode == "updates":
-                interrupts += chunk.get("__interrupt__", ())
-            elif isinstance(chunk[0], AIMessage) and chunk[0].text and "lc_source" not in chunk[1]:
-                await self._show(chunk[0].text)
-        return interrupts
-
-    async def _show(self, words: str) -> None:
-        if feed := self._threads.feed:
-            turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
-            await feed.for_tenant(self._tenant).append(
-                self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
-            )
-
-    async def _is_current(self) -> bool:
-        pending = (await self._saga.describe()).raw_description.pending_activities
-        return any(each.activity_id == self._activity_id for each in pending)
-
-    def _is_given_up(self) -> bool:
-        """Mark the run as lost, unless the saga requested its cancellation, and return whether it is lost.
-
-        The other causes of a cancellation are a timeout and the worker's exit.
-        """
-        reason = activity.cancellation_details()
-        self._served.is_lost |= not (reason and reason.cancel_requested)
-        return self._served.is_lost
-
-
-@dataclass
 class GraphRunner:
-    """Runs a wrapped graph. Any process that serves the graph can continue any of its turns.
+    """Runs one graph on an event loop of its own. Any process that serves the graph can continue any of its turns.
 
-    Attributes:
-        is_draining: Set when the process is about to exit.
+    Args:
+        graph: The graph. It is wrapped if it is not yet.
+        begin: Begins a transaction of the application that serves it.
+        conversations: Has the threads, unless the graph has a checkpointer that outlives this process.
+        feed: Gets the words of its answers.
+        context: The context variables that the graph's code sees.
+
+    Raises:
+        CountermandError: The graph can't hold a conversation.
     """
 
-    graph: ChatGraph
-    wrapping: Wrapping
-    threads: Threads
-    is_draining: bool = False
-
-    @cached_property
-    def has_breakpoints(self) -> bool:
-        """Whether the graph or a subgraph has a breakpoint, which any run that continues the thread would pass."""
-        root: Any = self.graph
-        graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
-        return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
+    def __init__(
+        self,
+        graph: Graph,
+        begin: Begin,
+        conversations: ConversationStore,
+        feed: Feed | None,
+        context: Context,
+    ) -> None:
+        self.graph = servable(graph, begin)
+        self.wrapping = replace(cast("Wrapping", wrapping_of(self.graph)), begin=begin)
+        self.conversations = conversations
+        self.feed = feed
+        self.context = context
+        self.store = _store_of(self.graph, conversations)
+        self.files = AttachmentReader()
+        self.has_breakpoints = _has_breakpoints(self.graph)
+        self.loop = GraphLoop(context)
 
     async def run(self, given: RunInput) -> RunOutput:
-        """Run a served graph for a turn, until it ends or has to wait."""
-        return await _WrappedRun(self, given).run()
+        """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
+        try:
+            self.context.copy().run(check_model_files, given.turn.model)
+        except ModelUnavailable as error:
+            raise ApplicationError(str(error), non_retryable=True) from error
+        return await _Run(self, given).run()
+
+    def close(self) -> None:
+        """Stop its event loop."""
+        self.loop.close()
+
+
+def _store_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
+    """The graph's own checkpointer, or Countermand's if the graph has none or only one in memory."""
+    own = cast("Any", graph).checkpointer
+    if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
+        return cast("BaseCheckpointSaver[Any]", own)
+    # Compiling tells a checkpointer which types of the state it may load.
+    return cast("BaseCheckpointSaver[Any]", graph.builder.compile(conversations.checkpointer).checkpointer)
+
+
+def _has_breakpoints(graph: Any) -> bool:  # noqa: ANN401 - LangGraph's graphs have no common public type
+    """Whether the graph or a subgraph has a breakpoint, which any run that continues the thread would pass."""
+    graphs: list[Any] = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
+    return any(getattr(each, f"interrupt_{when}_nodes", None) for each in graphs for when in ("before", "after"))
 
 
 class _Drain(RunControl):
-    """Stops a run after its current superstep, unless the next run would then repeat an undeclared tool."""
+    """Stops a run after its superstep if its worker exits, unless the next run would repeat an undeclared tool."""
 
-    def __init__(self, runner: GraphRunner, served: Served) -> None:
+    def __init__(self, served: Served) -> None:
         super().__init__()
-        self._runner, self._served = runner, served
+        self._served = served
+        self._worker_exits = asyncio.create_task(activity.wait_for_worker_shutdown())
 
     @property
     @override
     def drain_requested(self) -> bool:
-        return self._runner.is_draining and not self._served.undeclared
+        return self._worker_exits.done() and not self._served.undeclared
+
+    def close(self) -> None:
+        self._worker_exits.cancel()
 
 
-class _WrappedRun(Run):
+class _Run:
+    """One run of a graph for a turn: finds its checkpoint and input, runs it, and returns the messages it added."""
+
     def __init__(self, runner: GraphRunner, given: RunInput) -> None:
-        turn, options = given.turn, runner.wrapping.options
-        # A check that has let the saga commit must not be repeated.
-        check = None if given.has_committed else options.check
-        options = replace(options, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
-        super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(options))
+        turn = given.turn
         self._runner = runner
-        self._wrapping = replace(runner.wrapping, options=options, on_rollback="raise", begin=self._begin)
+        self._given = given
+        self._turn = turn
+        self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
+        self._activity_id = activity.info().activity_id
+        self._thread = turn.session or self._saga.id
+        self._tenant = turn.principal.tenant
+        self._served = Served(f"t{turn.turn}")
+        self._transaction = self._begin()
+        self._ahead = WriteAhead(self._transaction, self._served, self._is_current)
+        self._graph = copy(runner.graph)
+        self._config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
+        self._output = Output()
 
-    def _begin(self, _options: TransactionOptions) -> Transaction:
-        return self._transaction
+    async def run(self) -> RunOutput:
+        given, store = self._given, self._runner.store
+        head = given.checkpoint
+        if head is None:
+            await asyncio.sleep(TAKEOVER_DELAY)
+            head = await asyncio.to_thread(last_checkpoint, store, self._thread, given.name)
+        self._served.continues = bool(head)
+        saver = await self._open_thread(head)
+        if not head:
+            first = await self._first_input(has_thread=bool(saver.head))
+        elif given.answers:
+            first = resumption(given.answers, (await self._state()).interrupts)
+        else:
+            first = None
+        output = await self._run_graph(first)
+        if self._turn.session is None and output.waits is None and isinstance(store, SqlSaver):
+            await asyncio.to_thread(store.retire, self._thread)
+        thread = ThreadState(
+            checkpoint=saver.head,
+            digest=await self._cache_checkpoint(saver) if output.is_complete else "",
+            values=shown_values(self._graph, self._output.values),
+        )
+        messages = added_messages(self._output.values, given.name)
+        return output.model_copy(update={"messages": tuple(messages), "thread": thread})
 
-    @override
-    async def _run_graph(
-        self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
-    ) -> RunOutput:
+    def _begin(self) -> Transaction:
+        """The transaction of this run, which belongs to the turn's saga."""
+        wrapping = self._runner.wrapping
+        options = replace(wrapping.options, policy=self._turn.graph.policy, dry_run=self._turn.dry_run)
+        if self._given.has_committed:
+            # A check that has let the saga commit must not be repeated.
+            options = replace(options, check=None)
+        start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
+        transaction = wrapping.begin(options)
+        transaction.remote = RemoteSaga(transaction.engine, self._saga.id, start)
+        transaction.remote.started = True
+        transaction.earlier = start.earlier
+        transaction.served = self._served
+        return transaction
+
+    async def _open_thread(self, head: str) -> RunSaver:
+        """Give the graph a checkpointer that begins at ``head``, or else where the last turn has ended."""
+        start, cache = self._turn.thread, self._runner.conversations.cache
+        cached = None
+        if cache is not None and start.digest and not head:
+            cached = await cache.for_tenant(self._tenant).snapshot(self._thread, start.digest)
+        saver = RunSaver(
+            self._runner.store,
+            self._thread,
+            self._given.name,
+            self._ahead,
+            head=head or start.checkpoint,
+            cached=cached,
+        )
+        if saver.head and cached is None and await saver.aget_tuple(self._config) is None:
+            raise ApplicationError(EXPIRED, non_retryable=True)
+        self._graph.checkpointer = saver
+        return saver
+
+    async def _cache_checkpoint(self, saver: RunSaver) -> str:
+        """Put the turn's last checkpoint into the cache, and return its digest; an empty string if there is none."""
+        cache = self._runner.conversations.cache
+        if cache is None or self._turn.session is None:
+            return ""
+        snapshot = await asyncio.to_thread(saver.snapshot, tenant=self._tenant, version=self._turn.turn)
+        if snapshot is None:
+            return ""
+        await cache.for_tenant(self._tenant).put_snapshot(snapshot)
+        return snapshot.digest
+
+    async def _state(self) -> StateSnapshot:
+        return await self._graph.aget_state(self._config)
+
+    async def _first_input(self, *, has_thread: bool) -> dict[str, Any]:
+        """Build a turn's input: the messages that the thread lacks, then the user's."""
+        turn, kept = self._turn, []
+        if has_thread and isinstance(self._graph.channels["messages"], LastValue):
+            kept = (await self._state()).values.get("messages", [])
+        *others, last = provider_messages([*await self._untold(), user_message(turn.text, turn.attachments)])
+        said = [*others, last.model_copy(update={"id": self._given.name})]
+        return {"messages": [*kept, *[await self._runner.files.inline(message, self._tenant) for message in said]]}
+
+    async def _untold(self) -> Sequence[AnyMessage]:
+        """The messages since the thread's checkpoint: those of turns that were rolled back, and notices."""
+        count = self._turn.said - self._turn.thread.messages
+        if self._turn.context is None or count <= 0:
+            return ()
+        context = await self._runner.conversations.read(self._turn.context, self._tenant)
+        if context is None:
+            raise ApplicationError(EXPIRED, non_retryable=True)
+        return from_json(context.messages[-count:])
+
+    async def _run_graph(self, first: object) -> RunOutput:
+        """Run the graph and return how it ended. Raises if the run was abandoned, or its saga could not be reached."""
         given, transaction = self._given, self._transaction
         if given.has_committed and not self._served.continues:
             return RunOutput()
-        if self._served.continues and self._runner.has_breakpoints and not (given.has_waited or given.has_committed):
+        may_be_at_breakpoint = self._served.continues and self._runner.has_breakpoints
+        if may_be_at_breakpoint and not (given.has_waited or given.has_committed):
             return RunOutput(waits=waits_of([]))
         if given.client > 1:
             transaction.memo.load(await self._saga.query(GraphTurn.progress))
             transaction.memo.paused.clear()
-        streaming = self._stream(
-            graph,
-            first,
-            config | {"callbacks": [self._ahead, *self._callbacks]},
-            *(["messages"] if self._turn.session else []),
-            context=context_for(graph, self._turn.principal),
-            control=_Drain(self._runner, self._served),
-            _wrapping=self._wrapping,
-        )
-        # An empty context hides the Temporal activity from the graph's code.
-        task = asyncio.create_task(streaming, context=contextvars.Context())
-        while not task.done():
-            try:
-                await asyncio.wait([task])
-            except asyncio.CancelledError:
-                self._is_given_up()
-                task.cancel()
-        error, state = asyncio.CancelledError() if task.cancelled() else task.exception(), transaction.state
+        error = await self._stream(first)
+        state = transaction.state
         if self._served.is_lost or not (isinstance(state, Finished) and (state.paused or state.report)):
             # The saga has not heard of this error, as after an outage, and lets another run try.
             raise error or CountermandError("the graph stopped without ending its saga")
         if not state.paused:
             return RunOutput(is_complete=error is None, seen=transaction.reads.state())
-        waits = Waits() if isinstance(error, GraphDrained) else waits_of(task.result())
+        waits = Waits() if isinstance(error, GraphDrained) else waits_of(self._output.interrupts)
         # A graph that interrupts itself has chosen to repeat that node.
         await asyncio.to_thread(self._ahead.task_saved if waits.questions else self._ahead.may_write)
         return RunOutput(waits=waits, seen=transaction.reads.state())
 
+    async def _stream(self, first: object) -> BaseException | None:
+        """Run the graph on its own loop, where its code does not see the activity. Returns the error that ends it."""
+        # The worker's interceptors may watch the run, as for traces.
+        callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
+        traced: dict[str, Any] = get_tracing_context()
+        drain = _Drain(self._served)
 
-# What an interrupted run waits for: calls of its saga, or people's answers to the graph's own interrupts.
+        def begin(_options: TransactionOptions) -> Transaction:
+            return self._transaction
 
+        wrapping = replace(self._runner.wrapping, options=self._transaction.options, on_rollback="raise", begin=begin)
+        # The overloads of ``astream`` don't know the argument ``_wrapping``.
+        graph: Any = self._graph
 
-def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
-    """Sort a run's interrupts into approvals, pending steps and questions. No interrupts means a breakpoint."""
-    approvals: list[str] = []
-    pending: list[PendingStep] = []
-    questions = {} if interrupts else {"breakpoint": _question("The graph has reached a breakpoint. Continue?")}
-    for interrupt in interrupts:
-        match value := to_jsonable_python(interrupt.value, fallback=str):
-            case {"countermand_approval": str(approval)}:
-                approvals.append(approval)
-            case {"pending": {"key": str(), "step_no": int()}}:
-                pending.append(PendingStep.model_validate(value["pending"]))
-            case {"action_requests": _, "review_configs": _}:
-                actions = value["action_requests"]
-                questions[_key(interrupt)] = tuple(_about(action["name"], action["args"]) for action in actions)
-            case _:
-                questions[_key(interrupt)] = _question(value)
-    return Waits(approvals=tuple(approvals), pending=tuple(pending), questions=questions)
+        async def read() -> None:
+            with tracing_context(**traced):
+                chunks: AsyncIterator[Any] = graph.astream(
+                    first,
+                    self._config | {"callbacks": [self._ahead, *callbacks]},
+                    stream_mode=["values", "updates", "messages"] if self._turn.session else ["values", "updates"],
+                    subgraphs=True,
+                    context=context_for(
+                        self._graph, self._turn.principal, self._turn.model, confirmed=self._turn.confirmed
+                    ),
+                    control=drain,
+                    _wrapping=wrapping,
+                )
+                async for namespace, mode, chunk in chunks:
+                    if words := self._output.take(namespace, mode, chunk):
+                        await self._show(words)
 
+        try:
+            task = await self._runner.loop.run(read(), self._note_cancel)
+        finally:
+            drain.close()
+        return asyncio.CancelledError() if task.cancelled() else task.exception()
 
-def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
-    """Return the command that resumes the interrupts which have answers, or None if none has.
+    async def _show(self, words: str) -> None:
+        if feed := self._runner.feed:
+            turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
+            appending = feed.for_tenant(self._tenant).append(
+                self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
+            )
+            # The connection to Redis belongs to the worker's loop.
+            await asyncio.wrap_future(self._transaction.engine.submit(appending))
 
-    Answers match by interrupt id and value, since a lost run may have used one and then asked something else.
-    """
-    resume = {interrupt.id: answers[key] for interrupt in interrupts if (key := _key(interrupt)) in answers}
-    return Command(resume=resume) if resume else None
+    async def _is_current(self) -> bool:
+        pending = (await self._saga.describe()).raw_description.pending_activities
+        return any(each.activity_id == self._activity_id for each in pending)
 
-
-def _key(interrupt: Interrupt) -> str:
-    return digest([interrupt.id, json.dumps(to_jsonable_python(interrupt.value, fallback=str), sort_keys=True)])
-
-
-def _question(value: JsonValue) -> tuple[Question, ...]:
-    return (_about(INTERRUPT, {"question": value}),)
-
-
-def _about(name: str, args: JsonObject) -> Question:
-    declared, options = catalog.tools().get(name), {"name": name, "effect": "compensable"}
-    tool = describe(declared) if declared else DescribedTool(options={**options}, functions=("undo",), undo="unknown")
-    return Question(tool=tool, args=args)
+    def _note_cancel(self) -> None:
+        """Mark the run as lost, unless its saga has cancelled it. A timeout or the exit of the worker loses it."""
+        reason = activity.cancellation_details()
+        if not (reason and reason.cancel_requested):
+            self._served.is_lost = True

@@ -2,29 +2,29 @@
 
 import inspect
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeAlias, cast, get_args, get_origin, get_type_hints
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.tools import BaseTool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.state import CompiledStateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 from typing_extensions import is_typeddict
 
-from countermand.agents.context.messages import (
-    MAX_RESULT,
-    Compaction,
-    Notice,
-    as_json,
-    cut_text,
-    from_json,
-    is_notice,
-    refuse_open_calls,
-    turn_starts,
-)
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.transaction import Begin, TransactionOptions
+from countermand.agents.context.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
+from countermand.agents.graphs.turn_context import TurnContext
+from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
+from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_json
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.model.values import MAX_DEPTH, map_texts, violation, well_formed, well_formed_texts
 
@@ -36,20 +36,73 @@ _MESSAGES_BYTES, _VALUES_BYTES = 300_000, 100_000
 _SHORTEST_TEXT = 200
 
 
-def check_converses(graph: ChatGraph) -> None:
-    """Raise ``CountermandError`` unless a graph takes messages."""
-    if "messages" not in {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys():
+def servable(graph: Graph, begin: Begin) -> ChatGraph:
+    """Return a graph as a wrapped ``StateGraph`` that takes messages. Raises ``CountermandError`` if it takes none."""
+    chat_graph = as_chat_graph(graph)
+    inputs = cast("Mapping[str, object]", chat_graph.builder.schemas[chat_graph.builder.input_schema])
+    if "messages" not in {*inputs} & chat_graph.channels.keys():
         raise CountermandError(
             "to hold a conversation, the graph must have 'messages' as input: add that field, or run the graph in "
             "your own server and start a worker only for its undos, as in 'countermand worker app:sagas'"
         )
+    if wrapping_of(chat_graph):
+        return chat_graph
+    return wrap(chat_graph, wrapping_of(graph) or Wrapping(None, begin, TransactionOptions(), "raise"))
 
 
-def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | None:
-    """Return the graph's runtime context: those of ``user_id``, ``tenant`` and ``principal`` that its schema has."""
+def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection[str]) -> ServedGraph:
+    """Return what conversations and batches need to know of a graph whose workers have the ``served`` tools."""
+    wrapping = wrapping_of(graph)
+    options = wrapping.options if wrapping else TransactionOptions()
+    return ServedGraph(
+        name=name,
+        lease=lease,
+        policy=options.policy or Policy(),
+        keep_open=options.keep_open,
+        tools=tuple(sorted({tool.name for tool in tools_in(graph)}.intersection(served))),
+        takes_model=_takes_turn_context(graph),
+    )
+
+
+def tools_in(graph: Graph) -> list[BaseTool]:
+    """The tools in the tool nodes of a graph, and of the graphs that are its nodes."""
+    tools: list[BaseTool] = []
+    for node in graph.nodes.values():
+        if isinstance(node.bound, ToolNode):
+            tools += node.bound.tools_by_name.values()
+        elif _is_graph(node.bound):
+            tools += tools_in(cast("Graph", node.bound))
+    return tools
+
+
+def tools_by_agent(graph: Graph) -> dict[str, list[BaseTool]]:
+    """The tools of each node that is a graph with tools. A graph with a tool node of its own is one agent."""
+    if any(isinstance(node.bound, ToolNode) for node in graph.nodes.values()):
+        return {graph.get_name(): tools_in(graph)}
+    return {name: tools_in(cast("Graph", node.bound)) for name, node in graph.nodes.items() if _is_graph(node.bound)}
+
+
+def _is_graph(node: object) -> bool:
+    return isinstance(node, Pregel)
+
+
+def _takes_turn_context(graph: Graph) -> bool:
+    schema: object = graph.context_schema
+    return isinstance(schema, type) and issubclass(schema, TurnContext)
+
+
+def context_for(
+    graph: ChatGraph, principal: Principal, model: str = "", *, confirmed: bool = False
+) -> dict[str, object] | None:
+    """Return the graph's runtime context: those of ``user_id``, ``tenant`` and ``principal`` that its schema has.
+
+    A ``TurnContext`` also gets the turn's model and confirmation. In another schema, these names may mean anything.
+    """
     if graph.context_schema is None:
         return None
-    known = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
+    known: dict[str, object] = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
+    if _takes_turn_context(graph):
+        known |= {"model": model, "confirmed": confirmed}
     return {name: known[name] for name in known.keys() & get_type_hints(graph.context_schema).keys()}
 
 
@@ -58,14 +111,12 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
     messages = convert_to_messages(values.get("messages", ()))
     # A summary may have replaced the user's message.
     asked = [place for place, message in enumerate(messages) if message.id == message_id] or [
-        place
-        for place, message in enumerate(messages)
-        if isinstance(message, HumanMessage) and not is_notice(message, Notice.REMINDER)
+        place for place, message in enumerate(messages) if isinstance(message, HumanMessage)
     ]
     added: list[Any] = [
         message.model_copy(update={"artifact": None}) if isinstance(message, ToolMessage) else message
         for message in messages[max(asked, default=-1) + 1 :]
-        if isinstance(message, AIMessage | ToolMessage) or is_notice(message, Notice.REMINDER)
+        if isinstance(message, AIMessage | ToolMessage)
     ]
     added = refuse_open_calls(added, "the run ended before this call had a result")
     try:
@@ -79,19 +130,6 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
         longest //= 4
         shown = cast("Any", map_texts(whole, partial(cut_text, longest=longest)))
     return from_json(shown if _size(shown) <= _MESSAGES_BYTES else [_last_answer(shown)])
-
-
-def compaction_of(values: Mapping[str, Any], earlier: Sequence[AnyMessage]) -> Compaction:
-    """Return the thread's summary and how many ``earlier`` messages it replaces; an empty ``Compaction`` if none."""
-    summary, *rest = cast("list[AnyMessage]", convert_to_messages(values.get("messages") or [""]))
-    if not (summary.additional_kwargs.get("lc_source") == "summarization" or is_notice(summary, Notice.SUMMARY)):
-        return Compaction()
-    # The last of the user's messages in the thread is that of this turn.
-    starts, kept = turn_starts(earlier), max(len(turn_starts(rest)) - 1, 0)
-    if kept >= len(starts):
-        return Compaction()
-    text = well_formed(cut_text(summary.text, MAX_RESULT))
-    return Compaction(replaced=starts[-kept] if kept else len(earlier), summary=text)
 
 
 def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:

@@ -19,8 +19,8 @@ from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
+from countermand.agents.packs import BatchRecord, Models, Pack
 from countermand.agents.swarm.lines import Line
-from countermand.agents.team.packs import BatchRecord, Models, Pack
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import ID_PATTERN, Frozen

@@ -15,9 +15,9 @@ from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
 from pydantic_core import from_json, to_json
 
 from countermand.agents.swarm.lines import Amounts, BatchRef
-from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import LineWait
+from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 LISTED = 1_000
@@ -167,8 +167,8 @@ class SwarmState(Frozen):
 
     batch: BatchRef
     file: str = Field(default="", description="The name of the file that the lines came from, if it has one.")
-    model: str
-    team: Team
+    graph: ServedGraph
+    model: str = ""
     principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
     concurrency: int = Field(default=32, ge=1, le=MAX_CONCURRENCY)

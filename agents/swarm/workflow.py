@@ -203,7 +203,7 @@ class Swarm:
         request = TurnInput(
             text=line.text,
             model=line.model or self._start.model,
-            team=self._start.team,
+            graph=self._start.graph,
             # Nobody can answer a question: a line of a batch is confirmed in advance.
             confirmed=True,
             principal=self._start.principal,

@@ -1,1 +1,1 @@
-"""Teams as data: the agents, their tools, limits and approvals."""
+"""Teams: agents and their handoffs as data, from which an ordinary LangGraph graph is built."""

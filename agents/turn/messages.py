@@ -12,9 +12,9 @@ from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import FailureError
 
 from countermand.agents.context.attachments import Attachments
-from countermand.agents.context.messages import Compacted, Compaction, Message, Notice, Withdrawn, as_notice
-from countermand.agents.team.definition import Team
+from countermand.agents.context.messages import Message, Notice, Withdrawn, as_notice
 from countermand.agents.turn.ending import Ending, ending_of
+from countermand.agents.turn.served import ServedGraph
 from countermand.cache.values import ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
@@ -29,7 +29,7 @@ from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.limits import SessionState
 
 TOOL_MISSING = "ToolMissing"
-"""The type of the error for a team that uses a tool which the worker does not serve."""
+"""The type of the error for a graph that uses a tool which the worker does not serve."""
 
 LINE_WAITS = "countermand.line_waits"
 
@@ -69,13 +69,13 @@ class TurnInput(Frozen):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     ``session_state`` is what the policy remembers of earlier turns; ``said`` counts the conversation's messages, also
-    those that were dropped.
+    those that were dropped. ``refusal`` says why the turn can't be answered, if it can't.
     """
 
     text: Masked
     attachments: Attachments = ()
-    model: str
-    team: Team
+    model: str = ""
+    graph: ServedGraph
     session: str | None = None
     principal: Principal = Principal()
     turn: int = Field(default=1, ge=1)
@@ -88,6 +88,7 @@ class TurnInput(Frozen):
     options: SagaOptions = SagaOptions()
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
     withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
+    refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
 
 
 # The result of a turn, and the words in which its user learns of a rollback.
@@ -104,7 +105,6 @@ class TurnResult(Frozen):
         usage: Requests, tokens and cost, by model.
         session_state: What the policy remembers for the next turn.
         thread: The checkpoint that the next turn continues from, with the graph's output.
-        compaction: The summary that replaces earlier turns, if the turn has made one.
         plan: What a dry run would do.
         no_effect: Whether it committed without a lasting effect.
         open_until: Until when the saga waits for the next message, if it is still open.
@@ -118,7 +118,6 @@ class TurnResult(Frozen):
     usage: dict[str, Usage] = Field(default={})
     session_state: SessionState = SessionState()
     thread: InThread = ThreadState()
-    compaction: Compacted = Compaction()
     plan: tuple[PlanLine, ...] = ()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)

@@ -1,4 +1,4 @@
-"""``GraphTurn``: the saga workflow that runs a team or an application's graph for chat turns or a batch line."""
+"""``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line."""
 
 import asyncio
 import json
@@ -15,9 +15,9 @@ from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
 from typing_extensions import override
 
-from countermand.agents.context.messages import Compacted, Compaction, Message
+from countermand.agents.context.messages import Message
 from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult, describe_rollback, report_waits
-from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTurn
+from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
     RISK,
     DescribedTool,
@@ -40,7 +40,7 @@ from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import Call, Caller
-from countermand.saga.policy.limits import SessionState, irreversible_steps_if_whole
+from countermand.saga.policy.limits import SessionState
 
 RUN_GRAPH = "run_graph"
 
@@ -49,8 +49,6 @@ INTERRUPT = "interrupt"
 
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
-
-COMMITTED_BEFORE = "The task was already complete: the transaction is committed."
 
 _FIRST_PAUSE = timedelta(milliseconds=100)
 _LONGEST_RUN = timedelta(days=365)
@@ -61,7 +59,7 @@ NEXT_MESSAGE = "countermand.next_message"
 ANSWERED = "countermand.answered"
 """The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
-_WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end", RUN_CALLS}
+_WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end"}
 
 
 class Question(Frozen):
@@ -77,13 +75,11 @@ class Waits(Frozen):
     Attributes:
         approvals: The ids of its calls' requests for approval.
         pending: Its calls whose results come later.
-        calls: Whether it waits for the calls of a team's message, or for the team's budgets.
         questions: The graph's own interrupts. One that asks for a review has a question for each call.
     """
 
     approvals: tuple[str, ...] = ()
     pending: tuple[PendingStep, ...] = ()
-    calls: bool = False
     questions: dict[str, tuple[Question, ...]] = Field(default={})
 
 
@@ -108,31 +104,28 @@ class RunInput(Frozen):
     has_committed: bool = False
 
 
-class RunOutput(WithDecisions):
+class RunOutput(Frozen):
     """What a turn has added to the conversation so far, and what its run has read.
 
     Attributes:
         is_complete: Whether the graph has reached its end, so that the next turn can continue its ``thread``.
         waits: None if the run was the turn's last.
-        end: How a team wants its saga to end. A wrapped graph has ended its saga itself.
     """
 
     messages: tuple[Message, ...] = ()
     thread: ThreadState = ThreadState()
     is_complete: bool = False
     waits: Waits | None = None
-    end: EndRequest | None = None
-    compaction: Compacted = Compaction()
     seen: SessionState = SessionState()
 
 
 def transaction_of(turn: TurnInput) -> OpenTransaction:
     """Return the options with which a turn's saga starts."""
     return OpenTransaction(
-        lease=turn.team.graph.lease if turn.team.graph else HEARTBEAT_TIMEOUT,
-        agent=turn.team.name.rpartition(".")[2] or None,
+        lease=turn.graph.lease,
+        agent=turn.graph.name.rpartition(".")[2] or None,
         session=turn.session,
-        policy=turn.team.policy,
+        policy=turn.graph.policy,
         principal=turn.principal,
         # A file is often a third party's text.
         earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
@@ -155,7 +148,6 @@ class GraphTurn(ApplicationSaga):
         self._output, self._earlier_verdicts = RunOutput(), 0
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
-        self._team: TeamTurn | None = None
         self._requests = 0
 
     @workflow.run
@@ -170,24 +162,6 @@ class GraphTurn(ApplicationSaga):
         await self._turns.close()
         return self._result()
 
-    @workflow.update(name=RUN_CALLS)
-    async def run_calls(self, message: Calls) -> Results | None:
-        """Run the calls of a team's message, and return their results; None if the saga is rolled back."""
-        self._record(message)
-        if (team := self._team) is None or self._is_over():
-            return None
-        try:
-            team.take(message)
-        except SagaFailed as error:
-            self._stop(error.cause)
-            return None
-        await workflow.wait_condition(lambda: self._is_over() or team.results_of(message) is not None)
-        return team.results_of(message)
-
-    @run_calls.validator
-    def _check_calls(self, message: Calls) -> None:
-        self._check_client(message.client)
-
     @override
     def _record(self, request: WithDecisions) -> None:
         super()._record(request)
@@ -195,12 +169,6 @@ class GraphTurn(ApplicationSaga):
         # A workflow reset does not rewind the checkpoints, and Temporal reapplies the requests after the reset point.
         if self._end is None and first_reached_after_reset(f"request {self._requests}"):
             self._stop(Cause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be"))
-
-    @override
-    def _is_over(self) -> bool:
-        # A team commits by a tool, and then tells its user.
-        has_committed = self._team is not None and self._saga.state is SagaState.COMMITTED
-        return self._end is not None or bool(self._gone) if has_committed else super()._is_over()
 
     @override
     async def _wait_for_end(self) -> None:
@@ -213,21 +181,15 @@ class GraphTurn(ApplicationSaga):
                 await self._take_turn()
         finally:
             self._give_up("the turn has ended")
-            if self._team is not None:
-                # If the task is known to be complete, the saga commits even though the model never called commit.
-                self._saga.expect_irreversible(irreversible_steps_if_whole(self._guard.policy, self._saga.steps))
 
     async def _take_turn(self) -> None:
         self._turns.admit()
         turn, self._awaits_message = self._turns.current, False
         self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
-        team = self._team = None if turn.team.graph else TeamTurn(turn, self._guard, self._dry_run)
+        if turn.refusal:
+            raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
         running = self._running = asyncio.create_task(self._answer_turn(turn))
-        while True:
-            await workflow.wait_condition(lambda: self._is_over() or running.done() or bool(team and team.has_calls))
-            if team is None or self._is_over() or running.done():
-                return
-            await team.run_calls()
+        await workflow.wait_condition(lambda: self._is_over() or running.done())
 
     async def _answer_turn(self, turn: TurnInput) -> None:
         name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
@@ -243,7 +205,6 @@ class GraphTurn(ApplicationSaga):
                 run = await self._after_loss(run, error, losses)
             else:
                 self._guard.seen = self._guard.seen.merged(output.seen)
-                self._record(output)
                 if output.waits is None:
                     break
                 answers, has_waited = await self._wait_for(output.waits), output.waits != Waits()
@@ -259,17 +220,8 @@ class GraphTurn(ApplicationSaga):
         """End the saga after a turn's last run, unless it has ended already or waits for the next message."""
         if output.is_complete:
             self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
-        if self._team is None or output.end is None:
-            if turn.relay is None:
-                self._give_up(
-                    "the agent did not call commit_transaction, and a line of a batch gets no further message"
-                )
-        elif not (output.end.commit and self._team.is_uncommitted):
-            self._end = self._end or output.end
-        elif open_for := self._team.open_for:
-            self._lease = open_for
-        else:
-            self._give_up("the agent ended its turn without committing what it had done")
+        if turn.relay is None:
+            self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
 
     async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
         if isinstance(error.cause, ApplicationError):
@@ -279,12 +231,12 @@ class GraphTurn(ApplicationSaga):
         return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
 
     async def _run_graph(self, run: RunInput) -> RunOutput:
-        graph = run.turn.team.graph
+        graph = run.turn.graph
         return await workflow.execute_activity(
             RUN_GRAPH,
             run.model_copy(update={"client": self._replace_client()}),
             result_type=RunOutput,
-            task_queue=graph and graph.run_queue,
+            task_queue=graph.run_queue or queue_of_runs(workflow.info().task_queue, graph.name),
             start_to_close_timeout=_LONGEST_RUN,
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
             # This workflow has to know of each loss: it decides whether the turn can continue, and where.
@@ -302,8 +254,6 @@ class GraphTurn(ApplicationSaga):
             return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
 
         def has_changed() -> bool:
-            if waits.calls and not (self._models.is_asking or (self._team and self._team.has_calls)):
-                return True
             still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
             return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))
 
@@ -336,10 +286,7 @@ class GraphTurn(ApplicationSaga):
         turn, report, messages = self._turns.current, self._saga.report(), [*self._output.messages]
         committed = report.state is SagaState.COMMITTED
         stands = committed or open_until or (undid_nothing(report) and messages)
-        if committed and self._team and not (self._output.is_complete and messages):
-            # The model failed, or the turn was cancelled, after the commit or the task's last step.
-            messages.append(AIMessage(COMMITTED_BEFORE))
-        elif not stands:
+        if not stands:
             messages.append(AIMessage(describe_rollback(report)))
         return TurnResult(
             session=turn.session,
@@ -351,7 +298,6 @@ class GraphTurn(ApplicationSaga):
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
             thread=self._thread if stands and not open_until else self._committed_thread,
-            compaction=self._output.compaction,
             no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
             messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],
@@ -371,13 +317,12 @@ def _as_review(decision: ClosedApproval) -> JsonObject:
 
 async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
     """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
-    graph = turn.team.graph
     return await workflow.start_child_workflow(
         GraphTurn.run,
         turn,
         id=saga_id,
         # Only the workers of its application have the undos of a graph.
-        task_queue=graph and graph.task_queue,
+        task_queue=turn.graph.task_queue,
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
         search_attributes=initial_state(turn.options, turn.principal),
@@ -436,7 +381,7 @@ async def _signal(workflow_id: str | None, name: str, value: object) -> None:
 
 
 class _Sent(BaseModel):
-    """The relevant part of a graph's request to its saga, or of a run's result."""
+    """The relevant part of a graph's request to its saga."""
 
     decisions: tuple[ModelDecision, ...] = ()
 
@@ -444,16 +389,12 @@ class _Sent(BaseModel):
 async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
     """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
-    runs: set[int] = set()
     decisions: dict[str, ModelDecision] = {}
     for event in history.events if history else ():
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         signal = event.workflow_execution_signaled_event_attributes
-        completed = event.activity_task_completed_event_attributes
-        if event.activity_task_scheduled_event_attributes.activity_type.name == RUN_GRAPH:
-            runs.add(event.event_id)
-        elif {update.name, signal.signal_name} & _WITH_DECISIONS or completed.scheduled_event_id in runs:
-            payloads = [*update.args.payloads, *signal.input.payloads, *completed.result.payloads]
+        if {update.name, signal.signal_name} & _WITH_DECISIONS:
+            payloads = [*update.args.payloads, *signal.input.payloads]
             (sent,) = await client.data_converter.decode(payloads, [_Sent])
             decisions |= {decision.id: decision for decision in sent.decisions}
     usage: dict[str, Usage] = {}

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from temporalio.client import Client
 
+from countermand.agents.packs import Pack
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
 from countermand.agents.swarm.lines import Line, load_lines
 from countermand.agents.swarm.report import LineReport, handle_of, read_line
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.team.packs import Pack
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.types import JsonObject
 

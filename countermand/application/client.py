@@ -10,7 +10,6 @@ import uuid
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -36,9 +35,9 @@ from countermand.agents.calls.transaction import (
     TransactionOptions,
 )
 from countermand.agents.graphs.threads import Thread
-from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
-from countermand.agents.team.definition import ServedGraph, Team
-from countermand.agents.team.packs import Pack
+from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap
+from countermand.agents.packs import Pack
+from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
 from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, name_after
@@ -268,7 +267,7 @@ class Countermand:
         options = TransactionOptions(principal, policy, on_refusal, keep_open, dry_run=dry_run)
         return TransactionBlock(self._begin, options, idempotency_key)
 
-    def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
+    def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
 
         Args:
@@ -279,7 +278,7 @@ class Countermand:
             policy: By default the one that it was wrapped with.
 
         Returns:
-            A team that represents the graph; pass it to ``chat`` or ``run_batch``.
+            What to pass to ``chat`` or ``run_batch``.
 
         Raises:
             CountermandError: The graph can't hold a conversation.
@@ -289,28 +288,31 @@ class Countermand:
             turn = sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
             assert turn.ending == "committed"
         """
-        from countermand.agents.serving.state import as_chat_graph
-        from countermand.application.host import GraphHost
+        from countermand.agents.serving.state import servable
 
-        team = self.describe(graph, name=name, policy=policy)
-        wrapping = wrapping_of(graph) or Wrapping(self, self._begin, TransactionOptions(), "raise")
-        chat_graph, engine = as_chat_graph(graph), self._running_engine()
-        chat_graph = chat_graph if wrapping_of(chat_graph) else wrap(chat_graph, wrapping)
-        queue = cast("ServedGraph", team.graph).run_queue
-        host = GraphHost(chat_graph, replace(wrapping, begin=self._begin), queue, self.settings)
-        engine.submit(host.start(engine)).result()
-        return team
+        chat_graph = servable(graph, self._begin)
+        served = self.describe(graph, name=name, policy=policy)
+        engine = self._running_engine()
+        engine.submit(engine.serve_graph(name, chat_graph, self._begin, self.settings.drain_seconds)).result()
+        return served
 
-    def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
-        """Return the team that ``serve`` would return, without serving the graph in this process."""
-        served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
-        options = wrapping.options if wrapping else TransactionOptions()
-        policy, budgets = policy or options.policy or Policy(), options.budgets or ModelBudgets()
-        return Team(agents=(), graph=served, policy=policy, keep_open=options.keep_open, model_budgets=budgets)
+    def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
+        """Return what ``serve`` would return, without serving the graph in this process.
+
+        Args:
+            graph: As in ``serve``.
+            name: As in ``serve``.
+            policy: As in ``serve``.
+        """
+        from countermand.agents.serving.state import describe_graph
+        from countermand.tools.builtin.toolset import BUILTIN
+
+        served = describe_graph(graph, checked_id("name", name), self._lease, {*BUILTIN, *self.tools})
+        return served.model_copy(update={"task_queue": self.task_queue, "policy": policy or served.policy})
 
     def chat(
         self,
-        team: Team | str | None = None,
+        graph: ServedGraph | None = None,
         *,
         model: str | None = None,
         session: str | None = None,
@@ -319,10 +321,9 @@ class Countermand:
         """Begin or continue a conversation, in which each message is a saga.
 
         Args:
-            team: A team, its name in a pack, or its YAML file; by default the first team of this object's packs.
-                If it has models as objects and there are several processes, list it in a pack.
-            model: As in ``--model``, for the agents that have none; by default that of the settings.
-            session: The conversation's id; by default a new one. Another tenant, team or model can't continue it.
+            graph: What ``serve`` has returned; by default the graph of this object's pack.
+            model: As in ``--model``, for a graph with a ``TurnContext``. A pack's graph has that of the settings.
+            session: The conversation's id; by default a new one. Another tenant, graph or model can't continue it.
             principal: Who is speaking.
 
         Returns:
@@ -330,24 +331,23 @@ class Countermand:
 
         Example::
 
-            clerk = Agent(name="clerk", instructions="Book, then commit.", tools=("book_flight",), model=model)
-            turn = await sagas.chat(Team(agents=(clerk,))).asay("A flight to Oslo")
+            turn = await sagas.chat(sagas.serve(agent, name="travel")).asay("A flight to Oslo")
             print(turn.ending, turn.text)
         """
         from countermand.agents.conversation.client import Chat
         from countermand.application.conversation import Conversation
         from countermand.runtime.client import options_of
 
-        agents, chosen = self._team_and_model(team, model)
+        served, chosen = self._graph_and_model(graph, model)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> Chat:
             chat = Chat(
-                client=await self._client_for(agents),
+                client=await self.client(),
                 task_queue=self.task_queue,
                 session=name,
+                graph=served,
                 model=chosen,
-                team=agents,
                 options=options_of(self.settings),
                 tenant=principal.tenant,
             )
@@ -385,7 +385,7 @@ class Countermand:
         lines: Iterable[str | JsonObject] | Path,
         *,
         idempotency_key: str | None = None,
-        team: Team | str | None = None,
+        graph: ServedGraph | None = None,
         model: str | None = None,
         concurrency: int = 32,
         principal: Principal = ANONYMOUS,
@@ -395,7 +395,7 @@ class Countermand:
         Args:
             lines: Requests in plain words, the objects of a JSONL file, or a file.
             idempotency_key: Repeating the call resumes the batch: no line takes effect twice.
-            team: As in ``chat``.
+            graph: As in ``chat``.
             model: As in ``chat``.
             concurrency: How many sagas run at once.
             principal: On whose behalf they run.
@@ -406,8 +406,8 @@ class Countermand:
 
         Example::
 
-            team = sagas.serve(agent, name="batches")
-            for line in sagas.run_batch(["A flight to Oslo"], team=team, idempotency_key="monday"):
+            served = sagas.serve(agent, name="batches")
+            for line in sagas.run_batch(["A flight to Oslo"], graph=served, idempotency_key="monday"):
                 print(line.number, line.ending, line.text)
         """
         from countermand.agents.swarm.client import batch_of_request
@@ -416,15 +416,17 @@ class Countermand:
         from countermand.application.batches import read_lines, run_to_end
         from countermand.runtime.client import options_of
 
-        agents, chosen = self._team_and_model(team, model)
+        served, chosen = self._graph_and_model(graph, model)
         checked = read_lines(lines, self.tools)
-        client = await self._client_for(agents)
+        if not served.takes_model and any(line.model for line in checked):
+            raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
+        client = await self.client()
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
         batch_id = await batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
         state = SwarmState(
             batch=split_into_pages(batch_id, checked)[0],
+            graph=served,
             model=chosen,
-            team=agents,
             principal=principal,
             options=options_of(self.settings),
             concurrency=concurrency,
@@ -508,24 +510,21 @@ class Countermand:
     async def __aexit__(self, *_error: object) -> None:
         await asyncio.to_thread(self.close)
 
-    def _team_and_model(self, team: Team | str | None, model: str | None) -> tuple[Team, str]:
+    def _graph_and_model(self, graph: ServedGraph | None, model: str | None) -> tuple[ServedGraph, str]:
         from countermand.agents.models.files import grant_model
         from countermand.agents.models.names import check_model_name, with_absolute_paths
-        from countermand.agents.team.packs import load_team
-        from countermand.tools.builtin.toolset import BUILTIN
 
-        team = team if isinstance(team, Team) else load_team(team, Pack(BUILTIN, self.tools))
-        if all(agent.model for agent in team.agents):
-            return team, ""
-        model = with_absolute_paths(model or self.settings.model)
+        if graph is None:
+            graph = self.describe(self.tools.load_graph(), name=self.tools.graph_name or "")
+            model = model or (self.settings.model if graph.takes_model else None)
+        if not model:
+            return graph, ""
+        if not graph.takes_model:
+            raise CountermandError(f"the graph {graph.name} has its own models: omit model=, or give it a TurnContext")
+        model = with_absolute_paths(model)
         check_model_name(model, self.tools.models)
         grant_model(model, self.settings.state_folder)
-        return team, model
-
-    async def _client_for(self, team: Team) -> Client:
-        client = await self.client()
-        cast("Pack", tools_of(client)).add_models(team)
-        return client
+        return graph, model
 
     def _begin(self, options: TransactionOptions) -> Transaction:
         engine = self._running_engine()

@@ -16,7 +16,7 @@ _LOOK_EVERY = 2.0
 
 
 class Conversation:
-    """A session with a team or a graph; see ``Countermand.chat``. Any process can continue it by its ``session``."""
+    """A session with a served graph; see ``Countermand.chat``. Any process can continue it by its ``session``."""
 
     def __init__(
         self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None, *, is_named: bool
@@ -30,7 +30,7 @@ class Conversation:
 
         Args:
             text: The user's message.
-            confirmed: Whether a team may act without asking the user again. Approvals still wait for the inbox.
+            confirmed: For a graph with a ``TurnContext``: it may act without asking again. Approvals still wait.
             files: Images and other files to attach.
             idempotency_key: A repeat in the same ``session`` is the same turn, unless that was rolled back completely.
 

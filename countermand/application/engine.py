@@ -5,7 +5,6 @@ import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedIm
 import os
 import sys
 import threading
-import uuid
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
@@ -19,19 +18,20 @@ from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.runtime import Runtime
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Interceptor, Worker
+from temporalio.worker import Interceptor
 from typing_extensions import override
 
-from countermand.agents.calls.engine import Engine, KeepEvidence, ToolActivities
-from countermand.agents.calls.transaction import logger
+from countermand.agents.calls.engine import Engine, ToolActivities
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.transaction import Begin, logger
+from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
-from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.execution.evidence import read_environment
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
-from countermand.saga.history.runs import closed_sagas_of, quoted
+from countermand.saga.history.runs import quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
 
@@ -42,9 +42,6 @@ _EXIT_WITHIN = timedelta(seconds=20)
 
 _RESTART_AFTER = timedelta(seconds=1)
 
-_CONCURRENT_CALLS = 10_000
-"""No limit in practice: the activity of a call only waits for its caller."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class Role:
@@ -52,11 +49,12 @@ class Role:
 
     Attributes:
         is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
+        queues: None for a process that only runs graphs, and leaves their sagas to the workers of its task queue.
         shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
 
     is_worker: bool = False
-    queues: Queues = "all"
+    queues: Queues | None = "all"
     build_id: str | None = None
     runtime: Runtime | None = None
     patience: float = 0.0
@@ -97,7 +95,7 @@ class ApplicationEngine(Engine):
                 "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
             )
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
-        self.owners, self.own_queue = WeakSet[object](), f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
+        self.owners = WeakSet[object]()
         self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
         serve = partial(
             serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience, drains=role.is_worker
@@ -159,6 +157,20 @@ class ApplicationEngine(Engine):
             self._serving = asyncio.create_task(self._serve())
         return await asyncio.shield(self._client)
 
+    async def serve_graph(self, name: str, graph: Graph, begin: Begin, drain_seconds: float) -> None:
+        """Run a graph for turns until the engine stops, in place of any earlier one of that name."""
+        from countermand.runtime.worker import graph_worker, plugin_of  # noqa: PLC0415 - see __init__
+
+        client = await self.client()
+        plugin_of(client).graphs.add(name, graph, begin)
+        queue = queue_of_runs(self.task_queue, name)
+        if queue in self.before_exit:
+            return
+        worker = graph_worker(client, queue, deployment=self.deployment, drain=timedelta(seconds=drain_seconds))
+        working = asyncio.create_task(worker.run())
+        self.before_exit[queue] = lambda: asyncio.gather(worker.shutdown(), working)
+        self.drain_seconds = drain_seconds
+
     async def failure(self) -> None:
         """Wait while the workers run, and raise the error that stops them."""
         if self._serving is not None:
@@ -183,7 +195,8 @@ class ApplicationEngine(Engine):
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                if not self._role.is_worker and self._client.done() and self._client.exception() is None:
+                runs_undos = self._role.queues is not None and not self._role.is_worker
+                if runs_undos and self._client.done() and self._client.exception() is None:
                     await self._finish_others(self._client.result())
         self._stop.set()
 
@@ -214,31 +227,16 @@ class ApplicationEngine(Engine):
     async def _run_workers(self) -> None:
         async with self._serve_tools() as client, self._serve_shared():
             plugin: Any = client.config()["plugins"][0]
-            self.prices, self.model_rate, self.checkpoints = plugin.prices, plugin.model_rate, plugin.checkpointer
+            self.prices = plugin.graphs.prices
+            self.model_rate = plugin.graphs.model_rate
+            self.checkpoints = plugin.conversations.checkpointer
             self.options = await asyncio.to_thread(self._read_options)
             self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
             if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
                 await _check_namespace(client)
-            async with self._worker_for_calls(client):
+            async with self.worker_for_calls(client, self._interceptors):
                 self._client.set_result(client)
                 await asyncio.Event().wait()
-
-    def _worker_for_calls(self, client: Client) -> Worker:
-        # Without the plugin, whose activities would hide a tool of the same name.
-        plain = Client(
-            client.service_client,
-            namespace=client.namespace,
-            data_converter=client.data_converter,
-            interceptors=[ToolsetInterceptor(self.tools), *filter(None, [closed_sagas_of(client)])],
-        )
-        return Worker(
-            plain,
-            task_queue=self.own_queue,
-            activities=[self.activities.own],
-            interceptors=[KeepEvidence(self.activities), *self._interceptors],
-            max_concurrent_activities=_CONCURRENT_CALLS,
-            max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
-        )
 
 
 class Engines:

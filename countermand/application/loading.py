@@ -11,8 +11,8 @@ from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.packs import import_named
 from countermand.agents.serving.state import ChatGraph
-from countermand.agents.team.packs import import_named
 from countermand.application.client import Countermand
 from countermand.application.names import name_after
 from countermand.saga.model.errors import CountermandError

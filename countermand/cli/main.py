@@ -66,7 +66,7 @@ _EXTRAS = {"web": "web", "admin codec": "web", "cache": "mcp"}
 for _place, _help in (
     (
         "chat.command:chat",
-        """Chat with your graph or a team. Each message is one saga.
+        """Chat with your graph. Each message is one saga.
 
         The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
 
@@ -98,7 +98,7 @@ for _place, _help in (
     ),
     (
         "worker:worker",
-        """Run your graph or teams, their undos and the janitor until SIGTERM or Ctrl-C.
+        """Run your graph, its undos and the janitor until SIGTERM or Ctrl-C.
 
         Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:agent
         """,
@@ -112,9 +112,9 @@ for _place, _help in (
     ),
     (
         "agents:agents",
-        """Show a team: its agents, tools, limits and handoffs.
+        """Show a graph's agents, their tools, limits and handoffs.
 
-        Example: countermand agents show --team team.yaml
+        Example: countermand agents show --graph app:agent
         """,
     ),
     (

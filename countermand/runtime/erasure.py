@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 _SESSION, _SWARM = "ChatSession", "Swarm"
 
+_NO_SAGAS = {"SessionTurn", "RelayedTurn", "StoredData"}
+"""The workflows that only pass a message on to its saga."""
+
 
 class NotErased(CountermandError):
     """The user's data is still needed, or can't be reached; the message says which, and what to do."""
@@ -88,12 +91,11 @@ async def forget(
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.
     listed = {(run.id, run.run_id) for run in runs}
-    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type == "GraphTurn"]
+    turns = [run for run in newest if run.workflow_type in {"GraphTurn", "RelayedTurn"}]
     await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
     await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)
-    # A relayed turn passes its message to another saga, so it does not count as a saga.
-    erased = salted | recorded | (sagas & {run.id for run in newest if run.workflow_type != "RelayedTurn"})
+    erased = salted | recorded | (sagas & {run.id for run in newest if run.workflow_type not in _NO_SAGAS})
     return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
 
 
@@ -108,7 +110,7 @@ async def _turns(client: Client, sessions: set[str]) -> set[str]:
             if last.state is not TurnState.ENDED and (await handle.describe()).close_time is None:
                 raise _still_open(last.saga_id)
             began = await read_session(client, session)
-            kinds = "ts" if began and began.team.spans_messages else "t"
+            kinds = "mts" if began and began.graph.keep_open else "mt"
             sagas |= {f"{session}/{kind}{turn}" for kind in kinds for turn in range(1, last.turn + 1)}
     return sagas
 

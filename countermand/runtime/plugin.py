@@ -1,30 +1,30 @@
 """``CountermandPlugin``: adds sagas, agents and their tools to any Temporal client and worker in one line."""
 
-import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.memory import InMemorySaver
 from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
-from temporalio import activity
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.session_cache import step_watcher
+from countermand.agents.context.store import ConversationStore, step_watcher
+from countermand.agents.conversation.turns import ContextActivities, SessionTurn, summary_of_turn
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
+from countermand.agents.packs import Pack
+from countermand.agents.serving.host import GraphHost
 from countermand.agents.swarm.lines import read_end, read_page
 from countermand.agents.swarm.workflow import Swarm
-from countermand.agents.team.packs import Pack
 from countermand.agents.turn.messages import result_of_turn
 from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.workflow import RUN_GRAPH, GraphTurn, RunInput, RunOutput
-from countermand.cache.connection import SharedRate
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import Cipher
@@ -34,7 +34,7 @@ from countermand.runtime.interceptors import BlockedLoopWatch, EmptyRequests, In
 from countermand.saga.actions import find_action
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.driven.workflow import ApplicationSaga
-from countermand.saga.execution.activities import activities_of, heartbeats
+from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.requests import StoredData
@@ -52,9 +52,6 @@ from countermand.telemetry.langsmith import LangSmithTurns
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 
-if TYPE_CHECKING:
-    from countermand.agents.serving.teams import TeamRunner
-
 
 class CountermandPlugin(SimplePlugin):
     """Adds the workflows and activities of sagas and agents, and the settings that they need.
@@ -63,14 +60,18 @@ class CountermandPlugin(SimplePlugin):
 
     Args:
         tools: The tools to serve, in addition to the built-in ones. Operations such as ``revoke`` need them too.
-        cache: Shares conversations between workers; without it, workers query the session's workflow.
+        cache: Shares conversations between workers; without it, each turn reads the checkpointer.
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
         notify: Apprise URLs to notify when a person must act. Give all workers of a task queue the same ones.
         prices: Prices of models that replace the list prices.
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
-        checkpointer: Keeps the threads of teams; give all workers the same one. By default they are in memory, and a
-            turn that has made calls is rolled back if its worker is lost.
+        checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
+            only this process can continue them.
+
+    Attributes:
+        conversations: The checkpointer with its cache.
+        graphs: Runs the graph of the tools' pack, and those that ``Countermand.serve`` adds.
 
     Example::
 
@@ -95,10 +96,9 @@ class CountermandPlugin(SimplePlugin):
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
-        self.prices = prices or {}
-        self.model_rate: SharedRate | None = None
-        self.checkpointer, self._conversations = checkpointer, (checkpointer, cache, feed)
-        self._teams: TeamRunner | None = None
+        self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
+        self.graphs = GraphHost(served, self.conversations, feed, prices or {})
+        contexts = ContextActivities(self.conversations)
         audit_writers = [AuditWriter(audit)] if audit else []
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
@@ -112,6 +112,7 @@ class CountermandPlugin(SimplePlugin):
                 ApplicationSaga,
                 RelayedTurn,
                 GraphTurn,
+                SessionTurn,
                 ChatSession,
                 Swarm,
                 StoredData,
@@ -125,7 +126,11 @@ class CountermandPlugin(SimplePlugin):
             ],
             activities=[
                 *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
-                self._run_team,
+                self.graphs.run_graph,
+                contexts.open_turn,
+                contexts.keep_turn,
+                contexts.add_settlements,
+                summary_of_turn,
                 continue_script,
                 check_arguments,
                 count_in_day,
@@ -156,20 +161,6 @@ class CountermandPlugin(SimplePlugin):
             workflow_runner=partial(_pass_through, served),
         )
 
-    @activity.defn(name=RUN_GRAPH)
-    async def _run_team(self, given: RunInput) -> RunOutput:
-        """Run a team until it ends its turn, or has to wait."""
-        async with heartbeats():
-            # Importing LangChain's agents takes a second, and clients and most workers never need them.
-            teams = self._teams or await asyncio.to_thread(self._load_teams)
-            self._teams = self._teams or teams
-            return await self._teams.run(given)
-
-    def _load_teams(self) -> "TeamRunner":
-        from countermand.agents.serving.teams import TeamRunner  # noqa: PLC0415
-
-        return TeamRunner(self._tools, *self._conversations, prices=self.prices, model_rate=self.model_rate)
-
     @override
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:
         client = config.get("client")
@@ -198,6 +189,7 @@ class CountermandPlugin(SimplePlugin):
                 worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
                 raise
             stack.enter_context(self._watch.watching())
+            await stack.enter_async_context(self.graphs.hosting(worker.client))
             await super().run_worker(worker, next)
 
 

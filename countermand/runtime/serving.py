@@ -41,7 +41,7 @@ async def serving(
     *,
     activities: Sequence[Activity] = (),
     interceptors: Sequence[Interceptor] = (),
-    queues: Queues = "all",
+    queues: Queues | None = "all",
     build_id: str | None = None,
     runtime: Runtime | None = None,
     patience: float = 0.0,
@@ -80,7 +80,8 @@ async def serving(
             checkpointer=checkpoints,
             cipher=cipher,
         )
-        plugin.model_rate = model_rate
+        plugin.graphs.model_rate = model_rate
+        plugin.graphs.records_runs = settings.record_runs
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)

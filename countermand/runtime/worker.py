@@ -1,4 +1,4 @@
-"""Workers for a task queue and the queues derived from it: swarms, and providers."""
+"""Workers for a task queue and the queues derived from it: swarms, providers and graphs."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
@@ -21,13 +21,18 @@ from temporalio.worker import (
 from temporalio.workflow import ActivityHandle
 from typing_extensions import override
 
+from countermand.agents.packs import pack_of
 from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.model.activity_inputs import price_name, probe_name
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
+from countermand.telemetry.configured import tracing_plugins
+from countermand.telemetry.langsmith import LangSmithTurns
 
 ACTIVITIES = 1000
 """Concurrent activities for a queue. Most only wait for a model, and an undo must not wait behind them."""
@@ -50,7 +55,7 @@ async def run_workers(
     client: Client,
     *,
     task_queue: str,
-    queues: Queues = "all",
+    queues: Queues | None = "all",
     provider_rates: Mapping[str, float] = MappingProxyType({}),
     build_id: str | None = None,
     drain: timedelta = SHORT_DRAIN,
@@ -62,7 +67,8 @@ async def run_workers(
     Args:
         client: Connected with ``CountermandPlugin``.
         task_queue: The queue of chats; the names of the others are derived from it.
-        queues: Which queues to serve. A separate process for swarms leaves more processor time to chats.
+        queues: Which queues to serve. A separate process for swarms leaves more processor time to chats. With
+            None, this serves no queue, and only provides for the graphs that are added to the plugin.
         provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
             swarms together. The others are unlimited.
         build_id: The version of the code and its packs; see ``deployment``. None turns worker versioning off.
@@ -74,11 +80,13 @@ async def run_workers(
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
     workers = [
         worker_for(task_queue=queue_of_provider(task_queue, provider), rate=provider_rates.get(provider))
-        for provider in providers_of(tools)
+        for provider in (providers_of(tools) if queues else ())
     ]
+    turn_queues: list[str] = []
     if queues in {"all", "chats"}:
         routes = ProviderQueues(task_queue, tools, CHAT)
         workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES, interceptors=[routes]))
+        turn_queues.append(task_queue)
     if queues in {"all", "swarms"}:
         swarm_worker = worker_for(
             task_queue=swarms,
@@ -88,7 +96,11 @@ async def run_workers(
             interceptors=[ProviderQueues(task_queue, tools, SWARM)],
         )
         workers.append(swarm_worker)
-    async with tools_of(client).connected(), AsyncExitStack() as stack:
+        turn_queues.append(swarms)
+    if graph := pack_of(client).graph_name:
+        run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
+        workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]
+    async with tools_of(client).connected(), plugin_of(client).graphs.hosting(client), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
         # Together, or one would still take new work while another drains.
@@ -136,6 +148,30 @@ def build_worker(
         sticky_queue_schedule_to_start_timeout=takeover_after,
         graceful_shutdown_timeout=drain,
     )
+
+
+def graph_worker(
+    client: Client, task_queue: str, *, deployment: WorkerDeploymentConfig | None, drain: timedelta
+) -> Worker:
+    """A worker for the runs of a graph. Takes the arguments of ``build_worker``."""
+    # Without the plugin, whose workflows and lifespans the other workers of the process have.
+    plain = Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter)
+    return Worker(
+        plain,
+        task_queue=task_queue,
+        activities=[plugin_of(client).graphs.run_graph],
+        plugins=tracing_plugins(),
+        interceptors=[LangSmithTurns()],
+        deployment_config=deployment,
+        max_concurrent_activities=ACTIVITIES,
+        max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        graceful_shutdown_timeout=drain,
+    )
+
+
+def plugin_of(client: Client) -> CountermandPlugin:
+    """The plugin that a client was connected with."""
+    return next(plugin for plugin in client.config()["plugins"] if isinstance(plugin, CountermandPlugin))
 
 
 # A task queue for each provider, which all workers share, and which limits the calls per second.

@@ -1,4 +1,4 @@
-"""The MCP server's access to sessions in Temporal, for everything that the cache does not have."""
+"""The MCP server's access to sessions in Temporal and in the database, for everything that the cache does not have."""
 
 from collections.abc import Awaitable
 from typing import TypeVar
@@ -6,9 +6,10 @@ from typing import TypeVar
 from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.agents.context.store import ConversationStore
 from countermand.agents.conversation.state import SessionStatus
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact, Versioned
+from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact
 from countermand.saga.history.requests import if_found, owner_query
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject, Principal
@@ -16,7 +17,7 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.servers.access.mcp import caller
 from countermand.servers.access.users import Permission, owner_of_saga
 
-VersionedT = TypeVar("VersionedT", bound=Versioned)
+T = TypeVar("T")
 
 MAX_LISTED = 200
 """The number of sessions that a list shows, the newest first."""
@@ -38,11 +39,13 @@ class TemporalSessions:
 
     Args:
         client: Connected with ``CountermandPlugin``.
+        conversations: Has the contexts that sessions name.
         tenant: The tenant of a client over stdio.
     """
 
-    def __init__(self, client: Client, *, tenant: str = "default") -> None:
+    def __init__(self, client: Client, conversations: ConversationStore, *, tenant: str = "default") -> None:
         self._client = client
+        self._conversations = conversations
         self._tenant = tenant
 
     @property
@@ -57,11 +60,17 @@ class TemporalSessions:
 
     async def context(self, session: str) -> Context | None:
         """A session's conversation."""
-        return self._of_tenant(await _found(self._session(session).query(ChatSession.context)))
+        status = await _found(self._session(session).query(ChatSession.status))
+        if status is None or status.tenant != self.tenant:
+            return None
+        if status.context is None:
+            return Context(tenant=status.tenant, session=session, version=0, messages=())
+        return await self._conversations.read(status.context, status.tenant)
 
     async def facts(self, session: str) -> Facts | None:
         """A session's facts."""
-        return self._of_tenant(await _found(self._session(session).query(ChatSession.facts)))
+        facts = await _found(self._session(session).query(ChatSession.facts))
+        return facts if facts is not None and facts.tenant == self.tenant else None
 
     async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
         """Store a fact through the session's workflow."""
@@ -93,11 +102,8 @@ class TemporalSessions:
     def _session(self, session: str) -> WorkflowHandle[ChatSession, SessionStatus]:
         return self._client.get_workflow_handle_for(ChatSession.run, session)
 
-    def _of_tenant(self, value: VersionedT | None) -> VersionedT | None:
-        return value if value is not None and value.tenant == self.tenant else None
 
-
-async def _found(query: Awaitable[VersionedT]) -> VersionedT | None:
+async def _found(query: Awaitable[T]) -> T | None:
     """The result of a query, or None if the session does not exist."""
     try:
         return await if_found(query)

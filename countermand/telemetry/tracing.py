@@ -35,6 +35,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.step import agent_in
 from countermand.agents.conversation.state import TurnTicket
+from countermand.agents.conversation.turns import message_id_of
 from countermand.agents.graphs.model_calls import answer_in, model_in
 from countermand.agents.models.answers import finish_of
 from countermand.agents.models.names import reports_finish_reason
@@ -49,7 +50,16 @@ from countermand.saga.model.types import StepContext
 _TRACER = "countermand"
 
 _WITHOUT_SPAN = frozenset(
-    {"ChatSession", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow", "RetryActivity", "Janitor"}
+    {
+        "ChatSession",
+        "SessionTurn",
+        "Swarm",
+        "StoredData",
+        "ResidualsWorkflow",
+        "LimitsWorkflow",
+        "RetryActivity",
+        "Janitor",
+    }
 )
 """Workflows that live long, or are not about one saga."""
 
@@ -188,7 +198,7 @@ class _Sagas(WorkflowInboundInterceptor):
     async def handle_update_handler(self, input: HandleUpdateInput) -> Any:
         accepted = await super().handle_update_handler(input)
         if isinstance(accepted, TurnTicket):
-            self._senders.setdefault(accepted.saga_id, context.get_current())
+            self._senders.setdefault(message_id_of(workflow.info().workflow_id, accepted.turn), context.get_current())
         return accepted
 
     @override
@@ -199,7 +209,7 @@ class _Sagas(WorkflowInboundInterceptor):
         start = input.args[0] if input.args else None
         name, attributes = f"saga {info.workflow_type}", {"countermand.saga.id": saga_id_of(info.workflow_id)}
         if isinstance(start, TurnInput):
-            name = f"invoke_agent {start.team.name}"
+            name = f"invoke_agent {start.graph.name}"
             attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.conversation.id": start.session or ""}
         with trace.get_tracer(_TRACER).start_as_current_span(name, attributes=attributes) as span:
             result = await super().execute_workflow(input)

@@ -6,11 +6,10 @@ from countermand.agents.models.scripted import RawCall as RawCall
 from countermand.agents.models.scripted import ScriptCall as ScriptCall
 from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
-from countermand.agents.team.packs import FaultSwitch as FaultSwitch
-from countermand.agents.team.packs import Simulator as Simulator
-from countermand.agents.team.packs import SimulatorState as SimulatorState
-from countermand.agents.team.packs import load_team as load_team
-from countermand.agents.team.packs import load_tools as load_tools
+from countermand.agents.packs import FaultSwitch as FaultSwitch
+from countermand.agents.packs import Simulator as Simulator
+from countermand.agents.packs import SimulatorState as SimulatorState
+from countermand.agents.packs import load_tools as load_tools
 from countermand.agents.turn.workflow import GraphTurn as GraphTurn
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
 from countermand.testing.checking import CheckFailed as CheckFailed

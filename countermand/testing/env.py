@@ -11,13 +11,16 @@ from functools import lru_cache
 from temporalio.client import Client, WorkflowHandle, WorkflowHistory
 from temporalio.worker import Replayer
 
+from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import pack_of
+from countermand.agents.packs import pack_of
+from countermand.agents.serving.state import describe_graph
 from countermand.agents.turn.messages import TurnInput, TurnResult
+from countermand.agents.turn.served import ServedGraph
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import plugin_of
 from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -26,6 +29,8 @@ from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
+
+_LEASE = timedelta(seconds=30)
 
 
 @dataclass(frozen=True)
@@ -73,26 +78,41 @@ class SagaEnv:
         """Run the steps as ``start_plan`` does, and return the saga's report, even after a rollback."""
         return await (await self.start_plan(*steps)).result()
 
+    def serve(self, graph: Graph | None = None) -> ServedGraph:
+        """Let the environment's worker run a graph, and return its description for a conversation or a batch.
+
+        Args:
+            graph: A compiled graph, wrapped or not; by default that of the loaded packs.
+        """
+        pack = pack_of(self.client)
+        if graph is None:
+            served = describe_graph(pack.load_graph(), pack.graph_name or "", _LEASE, pack)
+        else:
+            served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, pack)
+            plugin_of(self.client).graphs.add(served.name, graph)
+        # A test has too few runs to take all the slots of its one worker.
+        return served.model_copy(update={"run_queue": self.task_queue})
+
     async def start_turn(
-        self, text: str, *, model: str = "stub", team: Team | None = None, tenant: str = "default"
+        self, text: str, *, model: str = "stub", graph: Graph | None = None, tenant: str = "default"
     ) -> WorkflowHandle[GraphTurn, TurnResult]:
         """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``."""
         turn = TurnInput(
             text=text,
             model=model,
-            team=team or pack_of(self.client).default_team(),
+            graph=self.serve(graph),
             principal=Principal(tenant=tenant),
             confirmed=True,
             options=self.options,
         )
         return await self.client.start_workflow(GraphTurn.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
-    def chat(self, *, model: str = "stub", team: Team | None = None, tenant: str = "default") -> "Talk":
+    def chat(self, *, model: str = "stub", graph: Graph | None = None, tenant: str = "default") -> "Talk":
         """Begin a conversation.
 
         Args:
-            model: A name that ``--model`` accepts.
-            team: By default the first team of the loaded packs.
+            model: A name that ``--model`` accepts, for a graph with a ``TurnContext``.
+            graph: As in ``serve``.
             tenant: The tenant that it belongs to.
         """
         session = self.new_id("session")
@@ -102,7 +122,7 @@ class SagaEnv:
                 task_queue=self.task_queue,
                 session=session,
                 model=model,
-                team=team or pack_of(self.client).default_team(),
+                graph=self.serve(graph),
                 tenant=tenant,
                 options=self.options,
             )

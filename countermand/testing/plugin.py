@@ -61,7 +61,7 @@ def _offline_models() -> Generator[None]:
 @pytest.fixture(scope="session")
 def toolset() -> "Toolset":
     """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
-    from countermand.agents.team.packs import load_tools
+    from countermand.agents.packs import load_tools
     from countermand.settings import Settings
 
     return load_tools(Settings().tools)

@@ -25,7 +25,7 @@ from temporalio.runtime import Runtime
 from temporalio.testing import WorkflowEnvironment
 
 from countermand._imports import install_command
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.runtime.embedded.endpoints import EmbeddedError
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group

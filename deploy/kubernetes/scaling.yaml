@@ -18,7 +18,7 @@ spec:
       metadata: &queue
         endpoint: temporal-frontend.temporal:7233
         namespace: production-transactions
-        # For Countermand(name="shop"). Teams use agent-saga-queue and agent-saga-queue-swarm.
+        # For Countermand(name="shop"). Packs use agent-saga-queue and agent-saga-queue-swarm.
         taskQueue: agent-saga-queue-app-shop
         queueTypes: workflow,activity
         targetQueueSize: "5"

@@ -5,5 +5,4 @@
 - calls: [{tool: cancel_pending_order, args: {order_id: "#W1000003", reason: ordered by mistake}}]
 - calls: [{tool: modify_pending_order_payment, args: {order_id: "#W1000004", payment_method_id: gift_card_1002}}]
 - expect: {last_tool: modify_pending_order_payment}
-  calls: [{tool: commit}]
-- say: I cancelled the lamp, and your mug is now paid with your gift card.
+  say: I cancelled the lamp, and your mug is now paid with your gift card.

@@ -65,7 +65,9 @@ class DrivenTransaction:
             try:
                 return await self._reply("countermand.call", request, request.id)
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                await asyncio.shield(if_found(self.handle.signal(ApplicationSaga.cancel_call, request.id)))
+                # A saga that starts its own clients gives the call to the next one.
+                if not self.start.client:
+                    await asyncio.shield(if_found(self.handle.signal(ApplicationSaga.cancel_call, request.id)))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
 

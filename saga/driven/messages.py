@@ -216,7 +216,7 @@ class CallDetails(Frozen):
 
     Attributes:
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
-        queue: The task queue of the calling process.
+        queue: The task queue of the calling process; None if any worker of the saga can make the call.
         environment: Digests of the calling process's environment, if other processes must match it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
@@ -228,7 +228,7 @@ class CallDetails(Frozen):
 
     identity: str
     tool: DescribedTool
-    queue: str
+    queue: str | None = None
     environment: tuple[tuple[str, str], ...] = ()
     seen: SessionState = SessionState()
     reason: str = ""

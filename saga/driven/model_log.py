@@ -131,11 +131,6 @@ class ModelLog:
         self._counting: list[asyncio.Task[None]] = []
         self._asking = asyncio.Lock()
 
-    @property
-    def is_asking(self) -> bool:
-        """Whether a model call waits for its budgets."""
-        return self._asking.locked()
-
     def record(self, decisions: Sequence[ModelDecision]) -> None:
         """Log and count the decisions that are new. Raises ``SagaFailed`` if a budget lacks a price."""
         new = [decision for decision in decisions if decision.id not in self._known]

@@ -294,8 +294,8 @@ class ApplicationSaga:
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """Return the client's notes and finished calls, as ``resume`` does. Works after the saga has ended too."""
-        # An orphan or a script may have its effect at any time, so the client has to account for it.
-        running = {identity for identity, step in self._identities.items() if step.orphaned} | self._alone
+        # These calls and a script may have their effects at any time, so the client has to account for them.
+        running = {identity for identity, step in self._identities.items() if _outlives_sender(step)} | self._alone
         known = dict.fromkeys((*self._identities, *self._results, *self._alone))
         done = tuple(identity for identity in known if identity in running or self._result_of(identity) is not None)
         ended = self._ended.result() if self._ended.done() else None
@@ -514,7 +514,8 @@ class ApplicationSaga:
         admitted = self._decide(request, details, await self._prepare(request, details), details.ask)
         step = admitted.step
         # Another process may commit, so any can make a queued call.
-        caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
+        runs_anywhere = step.tool.outbox or details.queue is None
+        caller = {} if runs_anywhere else {"queue": details.queue, "environment": details.environment}
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
         step.lease, step.adoptable = self._start.lease, bool(self._client)
         return admitted
@@ -586,6 +587,12 @@ class ApplicationSaga:
         )
         self._shown[identity] = (approval_id, call)
         self._questions[identity] = (approval_id, call, asyncio.create_task(answer))
+
+
+def _outlives_sender(step: Step) -> bool:
+    """Whether a call is under way without the process that has sent it."""
+    runs_on_worker = step.call.queue is None and step.outcome is None and not step.tool.outbox
+    return step.orphaned or runs_on_worker
 
 
 def result_of(step: Step) -> JsonObject | None:

@@ -11,7 +11,7 @@
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── IdempotencyError             use a new key for a new request; nothing was done
-    ├── ToolMissing                  load the pack of a tool that a team or a history names
+    ├── ToolMissing                  load the pack of a tool that a graph or a history names
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── SagaFailed                   final: the saga can only be rolled back now
     └── SagaRolledBack               final: the saga was rolled back; carries its report, and fails a workflow that does
@@ -142,7 +142,7 @@ class IdempotencyError(CountermandError, ValueError):
 
 
 class ToolMissing(CountermandError):
-    """A team or a history refers to tools that this process has not loaded.
+    """A graph or a history refers to tools that this process has not loaded.
 
     Attributes:
         names: The missing tools.

@@ -91,8 +91,10 @@ class Execution:
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is. It then neither waits
             for a failing undo, nor makes the undos of earlier steps wait when it fails.
         on_failure: After the last attempt: ``rollback`` (default for effects) or ``continue`` (default for reads).
-        parallel: Whether it may run concurrently with other calls in the same model message.
-        after: Names of tools whose calls in the same message must finish before this one starts.
+        parallel: With False, its call runs alone: after the calls before it in the model's message, and before the
+            declared effects that follow it.
+        after: The tools whose calls in the same message must succeed before this one starts, in whichever order the
+            model has written them. If one fails, this call is refused.
         provider: A name for the account that it calls, if that limits calls per second. Its calls, probes and undos
             then have a task queue of their own, with the rate in ``COUNTERMAND_PROVIDER_RATES``.
         max_bytes: Maximum size of the arguments, and of the result, as JSON. Larger arguments are refused before the
@@ -110,13 +112,15 @@ class Execution:
     undo_attempts: int | None = None
     independent_undo: bool = False
     on_failure: OnFailure | None = None
-    parallel: bool = False
+    parallel: bool = True
     after: tuple[str, ...] = ()
     provider: str | None = None
     max_bytes: int = MAX_BYTES
 
     def __post_init__(self) -> None:
         """Reject limits under which no attempt could be made."""
+        if isinstance(self.after, str) or not all(type(name) is str for name in self.after):
+            raise ToolDeclarationError(f"after is {self.after!r}: pass the names of tools, as in after=('charge',)")
         for name, timeout in (("timeout", self.timeout), ("undo_timeout", self.undo_timeout)):
             if timeout is not None and timeout <= timedelta():
                 raise ToolDeclarationError(f"{name} is {timeout}: pass a positive timedelta")

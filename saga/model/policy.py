@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from decimal import Decimal
+from operator import not_
 from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
@@ -72,6 +73,8 @@ class Limits(Frozen):
 
     Attributes:
         tools: By tool: its calls in one saga, and their total price.
+        agents: The same for each agent, by the name that ``create_agent`` was given. A tool that is listed here is
+            refused to all agents for which it is not, so that a misspelled name lifts no limit.
         saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
         session: The purchases of all sagas of a conversation.
         day: The purchases of all sagas of a tenant in a UTC day.
@@ -82,9 +85,14 @@ class Limits(Frozen):
     """
 
     tools: dict[str, Limit] = Field(default_factory=dict)
+    agents: dict[str, dict[str, Limit]] = Field(default_factory=dict, exclude_if=not_)
     saga: Limit = Limit()
     session: Limit = Limit()
     day: Limit = Limit()
+
+    def agents_of(self, tool: str) -> list[str]:
+        """The agents that have a limit for a tool."""
+        return [agent for agent, limits in self.agents.items() if tool in limits]
 
     @property
     def bounds_purchases(self) -> bool:
@@ -93,7 +101,7 @@ class Limits(Frozen):
 
 
 class Policy(Frozen):
-    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and your own graph.
+    """The rules for a saga's calls; the same for a graph, a plan and ``transaction()``.
 
     The default policy has no limits, but enforces everything that the tools declare.
 
@@ -128,4 +136,5 @@ class Policy(Frozen):
     @property
     def ruled_tools(self) -> set[str]:
         """The tools that a rule names. A misspelled name would leave its tool without the rule."""
-        return {*self.limits.tools, *self.approvals, *(tool for group in self.all_or_none for tool in group)}
+        groups = (self.limits.tools, *self.limits.agents.values(), self.approvals, *self.all_or_none)
+        return {tool for group in groups for tool in group}

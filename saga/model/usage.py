@@ -133,7 +133,7 @@ class Budget(Frozen):
 
 
 class ModelBudgets(Frozen):
-    """How much the model calls of a team or a graph may use before a person must approve more.
+    """How much the model calls of a graph may use before a person must approve more.
 
     Attributes:
         session: The budget of one conversation, or of a graph's thread.

@@ -2,8 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal, Self
 
 from pydantic import BaseModel, JsonValue, RootModel, ValidationError
@@ -12,7 +11,7 @@ from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.ids import find_idempotency_key
-from countermand.saga.model.policy import Limit, Money
+from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import dump_args, load
@@ -24,11 +23,9 @@ _WRONG_FIELDS = {"missing", "extra_forbidden"}
 
 @dataclass(frozen=True)
 class Caller:
-    """Who chose a call. An agent's own tools and limits apply in addition to the policy's."""
+    """Who chose a call: an agent, or None for trusted code."""
 
     agent: str | None = None
-    tools: tuple[str, ...] | None = None
-    limits: Mapping[str, Limit] = field(default_factory=dict[str, Limit])
 
 
 @dataclass(frozen=True)

@@ -43,7 +43,7 @@ from countermand.saga.policy.calls import (
 )
 from countermand.saga.policy.daily_limits import Reservations
 from countermand.saga.policy.limits import SessionState, Spending, check_complete, purchase_of
-from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids, passages_of, said_by_user
+from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids, passages_of
 
 _MAX_NAME = 80
 
@@ -100,7 +100,7 @@ class Guard:
         """Check a call's tool, arguments and ownership, and get its price if needed. Raises ``PolicyRefused``."""
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
-            allowed = self._allowed_tool(tool, caller)
+            allowed = self._allowed_tool(tool)
             if isinstance(args, dict) or not isinstance(args, allowed.args):
                 args = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
             call = Call(allowed, stored_arguments(args), caller)
@@ -252,11 +252,6 @@ class Guard:
             )
         )
 
-    def remember_message(self, text: str, *, with_files: bool = False) -> None:
-        """Record the user's message as trusted text. Attached files taint the session: third parties may write them."""
-        said = (said_by_user(text),) if self.follows_values else ()
-        self.seen = self.seen.merged(SessionState(tainted=with_files, passages=said))
-
     def simulate(self, call: Call, step_no: int) -> JsonValue:
         """Count a dry run's call as made, and return a made-up result for it."""
         result = simulated_result(call.tool.result, step_no)
@@ -280,7 +275,7 @@ class Guard:
             name = tool if isinstance(tool, str) else tool.name
             verdict = self._add_verdict(name, args, caller, "refused", refusal.rule, reason=str(refusal))
             # A name that a model made up may contain personal data.
-            made_up = isinstance(tool, str) and name not in self._tools and name not in (caller.tools or ())
+            made_up = isinstance(tool, str) and name not in self._tools
             self.saga.journal.record_verdict(
                 "" if made_up else name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
             )
@@ -305,11 +300,10 @@ class Guard:
         self.verdicts.append(verdict)
         return verdict
 
-    def _allowed_tool(self, tool: AnyTool | str, caller: Caller) -> AnyTool:
+    def _allowed_tool(self, tool: AnyTool | str) -> AnyTool:
         name, known = (tool, self._tools.get(tool)) if isinstance(tool, str) else (tool.name, tool)
-        if known is None or (caller.tools is not None and name not in caller.tools):
-            offered = f": use one of {', '.join(caller.tools)}" if caller.tools else ""
-            raise PolicyRefused("allowlist", f"unknown tool {name[:_MAX_NAME]!r}{offered}")
+        if known is None:
+            raise PolicyRefused("allowlist", f"unknown tool {name[:_MAX_NAME]!r}")
         if self.policy.tools is not None and name not in self.policy.tools:
             raise PolicyRefused("allowlist", f"{name} is not among the tools that the policy allows")
         self.saga.check_served(known)

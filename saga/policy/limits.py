@@ -106,6 +106,9 @@ class Spending:
         tool = call.tool
         if tool.effect is not Effect.READ and tool.price is None and not tool.free and self.needs_price(call):
             raise PolicyRefused("price", f'a limit applies, but {tool.name} has no cost: declare a Cost, or "free"')
+        limited = self._limits.agents_of(tool.name)
+        if limited and call.caller.agent not in limited:
+            raise PolicyRefused("limit.agent", f"only these agents have a limit for {tool.name}: {', '.join(limited)}")
         expense = _expense(call, call.price) if call.price else None
         for agent, limit in self._tool_limits(call):
             steps, before = (
@@ -113,7 +116,7 @@ class Spending:
                 [each for each in self.carried.spent if each.tool == tool.name],
             )
             if limit.count is not None and len(steps) + self.carried.tools.count(tool.name) >= limit.count:
-                raise too_many_calls(call.tool.name, limit.count)
+                raise PolicyRefused("limit.tool", f"{tool.name} may be called {limit.count} times in a transaction")
             if expense is not None:
                 _check_purchase("tool", Limit(money=limit.money), [*before, *self.expenses(steps)], expense)
         if expense is not None:
@@ -122,13 +125,9 @@ class Spending:
 
     def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:
         """The limits of a call's tool, each with the agent whose calls it counts."""
-        tables = ((None, self._limits.tools), (call.caller.agent, call.caller.limits))
+        own = self._limits.agents.get(call.caller.agent or "", {})
+        tables = ((None, self._limits.tools), (call.caller.agent, own))
         return [(agent, limits[call.tool.name]) for agent, limits in tables if call.tool.name in limits]
-
-
-def too_many_calls(tool: str, count: int) -> PolicyRefused:
-    """The refusal of a call beyond its tool's limit."""
-    return PolicyRefused("limit.tool", f"{tool} may be called {count} times in a transaction")
 
 
 def check_session(limit: Limit, others: Sequence[Expense], own: Sequence[Expense]) -> None:
@@ -181,20 +180,6 @@ def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str
             needed = group if any(tool in in_effect for tool in group) else ()
         if missing := [tool for tool in needed if tool not in in_effect]:
             raise PolicyRefused("incomplete", f"the task is not complete: first call {', then '.join(missing)}")
-
-
-def irreversible_steps_if_whole(policy: Policy, steps: Sequence[Step]) -> int | None:
-    """Count the irreversible steps that may be in effect, if the steps show a complete task; else return None.
-
-    Complete means: the last effect is irreversible and ends an ``all_or_none`` group, and no group is half done.
-    With this count, a turn that stopped early can still commit: see ``expect_irreversible``.
-    """
-    effects = [step for step in steps if step.may_be_in_effect]
-    names = [step.tool.name for step in effects]
-    begun = [group for group in policy.all_or_none if not set(group).isdisjoint(names)]
-    at_end = any(group[-1] == names[-1] for group in begun) and effects[-1].irreversible
-    whole = all(names.count(group[0]) == names.count(group[-1]) == min(map(names.count, group)) for group in begun)
-    return sum(step.irreversible for step in effects) if at_end and whole else None
 
 
 # What the policy remembers from one saga of a session to the next.

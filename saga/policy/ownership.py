@@ -77,6 +77,11 @@ def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
     return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
+def returned_kinds(tool: AnyTool, args: JsonValue, tools: Collection[AnyTool]) -> dict[str, str]:
+    """The kinds of a call's ids that one of ``tools`` returns, by their fields."""
+    return {field: kind for field, kind, _ in id_fields(tool, args) if _is_checked(tool, kind, tools)}
+
+
 def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
     """Whether ids of a kind must be owned: the tool declares that kind, or one of ``tools`` returns it."""
     returned = (kinds_in(other.result, other.trust.result_ids).values() for other in tools)

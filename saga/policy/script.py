@@ -16,7 +16,6 @@ from countermand.saga.model.activity_inputs import (
     CHECK_ARGUMENTS,
     CONTINUE_SCRIPT,
     MAX_CALLS,
-    RUN_PLAN_SCRIPT,
     AnsweredCall,
     Continuation,
     HostCall,
@@ -124,21 +123,14 @@ class ScriptRunner:
 
     Attributes:
         dry_run: Receives the plan if the whole saga is a dry run, in which no script has effects; otherwise None.
-        described: The only tools that a graph's script may call; None for a team's, which calls the worker's.
+        described: The only tools that the script may call.
         registered: Gets each step before it runs.
     """
 
     guard: Guard
     dry_run: DryRun | None
-    described: Mapping[str, AnyTool] | None = None
-    registered: Callable[[Step], None] = lambda _: None
-
-    async def run(self, call: Call) -> ScriptResult:
-        """Plan a script, let a person approve it if one of its calls needs that, and run it. Raises as ``execute``."""
-        plan = await self.plan(call)
-        if self.dry_run is not None:
-            return plan.result
-        return await self.execute(plan, self.guard.admit(plan.added_to(call), ask=plan.asks))
+    described: Mapping[str, AnyTool]
+    registered: Callable[[Step], None]
 
     async def execute(self, plan: ScriptPlan, admitted: Admitted) -> ScriptResult:
         """Run the step that records a plan, and then its script.
@@ -193,7 +185,7 @@ class ScriptRunner:
         return await self._step(self.guard, call, plan.consent_to(number, call))
 
     async def _step(self, guard: Guard, call: Call, consent: Consent | None) -> JsonValue:
-        if self.described is not None and consent is None and (rule := guard.judge(call)):
+        if consent is None and (rule := guard.judge(call)):
             # A graph can't be interrupted in the middle of its script, so nobody would see the question.
             with guard.recording_refusal(call.tool, call.args, call.caller):
                 raise PolicyRefused(rule, "it needs an approval of its own: call it outside a script")
@@ -203,15 +195,11 @@ class ScriptRunner:
 
     async def _prepare(self, guard: Guard, caller: Caller, call: HostCall) -> Call:
         with guard.recording_refusal(call.tool, call.args, caller):
-            if call.tool in _ACT_ON_SAGA or (self.described is not None and call.tool not in self.described):
+            if call.tool not in self.described:
                 raise PolicyRefused("script", f"a script can't call {call.tool}")
-            args = call.args
-            if self.described is not None:
-                args = await self._activity(CHECK_ARGUMENTS, [call, guard.simulated is not None], call.tool)
-                if isinstance(args, str):
-                    raise PolicyRefused("schema", args)
-        if self.described is None:
-            return await guard.prepare(call.tool, args, caller)
+            args = await self._activity(CHECK_ARGUMENTS, [call, guard.simulated is not None], call.tool)
+            if isinstance(args, str):
+                raise PolicyRefused("schema", args)
         return await guard.prepare(checking_ids(self.described[call.tool], args, guard.seen.owned), args, caller)
 
     async def _undo(self, script: Admitted, error: str) -> None:
@@ -242,7 +230,6 @@ class ScriptRunner:
             raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error
 
 
-_ACT_ON_SAGA = {"commit", "abort", "undo_to", RUN_PLAN_SCRIPT}
 _TOO_MANY = f"it makes more than {MAX_CALLS} calls"
 
 

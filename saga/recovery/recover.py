@@ -1,11 +1,9 @@
 """Recover one saga: look at its workflows, decide what is missing, and start it."""
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from pydantic import AliasPath, BaseModel, Field
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.saga.execution.journal import slim
@@ -18,15 +16,12 @@ from countermand.saga.history.runs import (
     describe_workflow,
     inherited_options,
 )
-from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
-from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.policy.limits import irreversible_steps_if_whole
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.sagas import deciding_run, final_state
 from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, resume_revocation, start_undo, tools_for
@@ -125,22 +120,11 @@ async def read_snapshot(client: Client, saga_id: str) -> SagaSnapshot:
     )
 
 
-class _TurnStart(BaseModel):
-    policy: Policy = Field(default_factory=Policy, validation_alias=AliasPath("team", "policy"))
-    agents: list[object] = Field(default=[], validation_alias=AliasPath("team", "agents"))
-
-
-async def _planned_irreversible(
-    client: Client, saga_id: str, workflow_type: str, steps: Sequence[RecordedStep], tools: Toolset
-) -> int | None:
+async def _planned_irreversible(client: Client, saga_id: str, workflow_type: str, tools: Toolset) -> int | None:
     """How many irreversible steps make the saga complete; None if only its own code could tell."""
-    if workflow_type == PLANNED_SAGA:
-        return (await read_start_input(client, saga_id, Plan)).irreversible_steps(tools)
-    # History does not show the calls that were still queued.
-    if workflow_type != "GraphTurn" or any(tool.outbox for tool in tools.values()):
+    if workflow_type != PLANNED_SAGA:
         return None
-    turn = await read_start_input(client, saga_id, _TurnStart)
-    return irreversible_steps_if_whole(turn.policy, [Step.of(step, tools) for step in steps]) if turn.agents else None
+    return (await read_start_input(client, saga_id, Plan)).irreversible_steps(tools)
 
 
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
@@ -156,7 +140,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         closed_as=status,
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
-        planned_irreversible=await _planned_irreversible(client, saga_id, snapshot.workflow_type, steps, tools),
+        planned_irreversible=await _planned_irreversible(client, saga_id, snapshot.workflow_type, tools),
     )
     reason = f"the saga's workflow was {status}"
     start = UndoSagaInput(saga_id=saga_id, why=lost, reason=reason, steps=slim(steps), options=options)

@@ -32,7 +32,7 @@ from countermand.saga.recovery.sagas import workflows_of
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
-_STARTERS = ("ChatSession", "RelayedTurn", "Swarm")
+_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "Swarm")
 """The workflows that start sagas."""
 
 _UNDER_WAY = (

@@ -35,7 +35,7 @@ GRACE_PERIOD = timedelta(seconds=30)
 _DELIVERIES = (AUDIT, NOTIFY)
 """Id prefixes of workflows that count as stuck while their activity fails. For a late result, failing is normal."""
 
-_OTHER_TYPES = ("ChatSession", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
+_OTHER_TYPES = ("ChatSession", "SessionTurn", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
 """Countermand's workflows without the search attribute ``SagaState``."""
 
 _LAST_EVENTS = 20

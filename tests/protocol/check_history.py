@@ -10,7 +10,7 @@ from pathlib import Path
 
 from temporalio.client import WorkflowHistory
 
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.runtime.client import configured_converter
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings

@@ -8,7 +8,7 @@ from functools import partial
 from temporalio.client import Client
 
 from countermand import Countermand, Plan, Policy
-from countermand.agents.team.packs import Pack
+from countermand.agents.packs import Pack
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.tool import Declared

@@ -1,6 +1,6 @@
 """The tools that the tests' workers serve: the demo's, and those of ``tests.support``."""
 
-from countermand.agents.team.packs import Pack
+from countermand.agents.packs import Pack
 from countermand.tools.builtin.toolset import BUILTIN
 from order_desk.pack import DEMO
 from tests.support.models import cashier

@@ -1,106 +1,123 @@
-"""``countermand agents``: show a team's agents, their tools, limits and handoffs."""
+"""``countermand agents``: show a graph's agents, their tools, limits and handoffs."""
+
+from collections.abc import Collection, Mapping
+from typing import cast
 
 from cyclopts import App
-from pydantic import JsonValue
 from rich.table import Table
 
-from countermand.agents.team.definition import Agent, Team
-from countermand.agents.team.packs import load_tools
-from countermand.cli.options.graphs import TeamChoice, resolve_team
+from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.serving.state import tools_by_agent
+from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
-from countermand.saga.model.policy import Limit
-from countermand.saga.model.tool import guarantee_of
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.policy import Limit, Limits, Policy
+from countermand.saga.model.tool import AnyTool, guarantee_of
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.usage import Budget
+from countermand.saga.model.usage import Budget, ModelBudgets
 from countermand.saga.model.wording import counted
 from countermand.saga.policy.ownership import unchecked_ids
-from countermand.settings import Settings
+from countermand.tools.langchain.saga_tool import SagaTool
 
 agents = App(name="agents")
 
+_ToolNames = Mapping[str, list[str]]
+"""The names of each agent's tools."""
+
 
 @agents.command
-def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
-    """Show a team, and its handoffs as a Mermaid diagram.
+def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Json = False) -> int:
+    """Show a graph's agents and rules, and its edges as a Mermaid diagram.
 
-    Example: countermand agents show --team team.yaml
+    Example: countermand agents show --graph app:agent
     """
-    settings = Settings()
-    chosen, tools = resolve_team(team, settings), load_tools(settings.tools)
-    warnings = [*_missing_limits(chosen, tools), *_unchecked_ids(chosen, tools)]
-    guarantees = {name: guarantee_of(tools[name]) for name in sorted(chosen.tools)}
+    sagas, chosen, _ = choose_graph(graph, team)
+    wrapping = wrapping_of(chosen)
+    policy = (wrapping and wrapping.options.policy) or Policy()
+    budgets = (wrapping and wrapping.options.budgets) or ModelBudgets()
+    by_agent = tools_by_agent(chosen)
+    names = {agent: [tool.name for tool in tools] for agent, tools in by_agent.items()}
+    declared: dict[str, AnyTool] = {}
+    for tools in by_agent.values():
+        declared |= {tool.name: cast("SagaTool", tool).declaration for tool in tools if isinstance(tool, SagaTool)}
+    guarantees = {name: guarantee_of(declared[name]) for name in sorted(declared)}
+    warnings = [
+        *_missing_limits(names, declared, policy.limits),
+        *_unchecked_ids(declared, [*sagas.tools.values(), *declared.values()]),
+    ]
+    diagram = chosen.get_graph().draw_mermaid(with_styles=False)
     if json_output:
-        fields = {"name", "tools", "handoffs", "model", "limits"}
-        shown: list[JsonValue] = [agent.model_dump(mode="json", include=fields) for agent in chosen.agents]
-        rules: JsonObject = chosen.model_dump(mode="json", exclude={"agents"})
-        rules["guarantees"] = {name: guarantee.model_dump(mode="json") for name, guarantee in guarantees.items()}
-        print_json({"agents": shown, **rules, "warnings": [*warnings], "handoffs": draw_handoffs(chosen)})
+        shown: JsonObject = {
+            "agents": [{"name": agent, "tools": [*tools]} for agent, tools in names.items()],
+            "policy": policy.model_dump(mode="json"),
+            "model_budgets": budgets.model_dump(mode="json"),
+            "guarantees": {name: guarantee.model_dump(mode="json") for name, guarantee in guarantees.items()},
+            "warnings": [*warnings],
+            "diagram": diagram,
+        }
+        print_json(shown)
         return COMMITTED
-    table = Table("agent", "tools", "handoffs", "model", "limits")
-    for agent in chosen.agents:
-        table.add_row(*_row(agent))
     console = stdout()
-    console.print(table)
+    console.print(_table(names, policy.limits))
     for guarantee in dict.fromkeys(guarantees.values()):
-        names = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
-        console.print(f"guarantee of {names}\n  {guarantee}", soft_wrap=True)
-    limits = chosen.policy.limits
-    of_tools = {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
-    for scope, limit in ({"saga": limits.saga, "session": limits.session, "day": limits.day} | of_tools).items():
-        if limit != Limit():
-            console.print(f"limit per {scope}: {_format_limit(limit)}")
-    for scope, budget in (("session", chosen.model_budgets.session), ("day", chosen.model_budgets.day)):
-        if budget != Budget():
-            console.print(f"budget for model calls per {scope}: {budget}")
-    for tool, policy in chosen.policy.approvals.items():
-        console.print(f"approval for {tool}: {policy}")
-    console.print(draw_handoffs(chosen))
+        listed = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
+        console.print(f"guarantee of {listed}\n  {guarantee}", soft_wrap=True)
+    console.print(*_rules(policy, budgets), diagram, sep="\n")
     for warning in warnings:
         stderr().print(f"warning: {warning}", style="yellow", soft_wrap=True)
     return COMMITTED
 
 
-def _missing_limits(team: Team, tools: Toolset) -> list[str]:
-    """Warnings about tools that cost money and have neither a limit of the agent nor of the team.
+def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: Limits) -> list[str]:
+    """Warnings about tools that cost money and have neither a limit of the agent nor one of the saga.
 
     A tool that another one pays for can only run within that one's limit.
     """
-    if team.policy.limits.bounds_purchases:
+    if limits.bounds_purchases:
         return []
+    priced = {name for name, tool in declared.items() if tool.price is not None and tool.paid_by is None}
     return [
-        f"{agent.name} can call {tool}, which costs money, without a limit: set limits.{tool} for the agent, or limits "
-        "for the team"
-        for agent in team.agents
-        for tool in agent.tools
-        if tools[tool].price is not None
-        and tools[tool].paid_by is None
-        and not (team.policy.limits.tools | agent.limits).get(tool, Limit()).is_set
+        f"{agent} can call {tool}, which costs money, without a limit: set one for the agent, the tool or the saga"
+        for agent, tools in names.items()
+        for tool in tools
+        if tool in priced
+        and not limits.tools.get(tool, Limit()).is_set
+        and not limits.agents.get(agent, {}).get(tool, Limit()).is_set
     ]
 
 
-def _unchecked_ids(team: Team, tools: Toolset) -> list[str]:
+def _unchecked_ids(declared: Mapping[str, AnyTool], known: Collection[AnyTool]) -> list[str]:
     """Warnings about arguments in which agents may pass ids that no tool returned to them."""
     return [
-        f"agents can pass any {field} to {tool}, because no tool returns ids of that name: declare result_ids, or "
-        f"argument_ids={{{field!r}: None}} if {tool} itself checks whose it is"
-        for tool in sorted(team.tools)
-        for field in unchecked_ids(tools[tool], tools.values())
+        f"agents can pass any {field} to {name}, because no tool returns ids of that name: declare result_ids, or "
+        f"argument_ids={{{field!r}: None}} if {name} itself checks whose it is"
+        for name in sorted(declared)
+        for field in unchecked_ids(declared[name], known)
     ]
 
 
-def _row(agent: Agent) -> list[str]:
-    limits = "\n".join(f"{tool}: {_format_limit(limit)}" for tool, limit in agent.limits.items())
-    return [agent.name, "\n".join(agent.tools), "\n".join(agent.handoffs), agent.model_name or "default", limits]
+def _table(names: _ToolNames, limits: Limits) -> Table:
+    table = Table("agent", "tools", "limits")
+    for agent, tools in names.items():
+        own = [
+            f"{tool}: {_format_limit(limit)}" for tool, limit in limits.agents.get(agent, {}).items() if limit.is_set
+        ]
+        table.add_row(agent, "\n".join(tools), "\n".join(own))
+    return table
+
+
+def _rules(policy: Policy, budgets: ModelBudgets) -> list[str]:
+    """One line for each limit, budget and approval that applies to all agents."""
+    limits = policy.limits
+    by_scope = {"saga": limits.saga, "session": limits.session, "day": limits.day}
+    by_scope |= {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
+    lines = [f"limit per {scope}: {_format_limit(limit)}" for scope, limit in by_scope.items() if limit.is_set]
+    for scope, budget in (("session", budgets.session), ("day", budgets.day)):
+        if budget != Budget():
+            lines.append(f"budget for model calls per {scope}: {budget}")
+    return lines + [f"approval for {tool}: {rule}" for tool, rule in policy.approvals.items()]
 
 
 def _format_limit(limit: Limit) -> str:
     count = [] if limit.count is None else [counted(limit.count, "call")]
     money = [] if limit.money is None else [str(limit.money)]
     return ", ".join(count + money)
-
-
-def draw_handoffs(team: Team) -> str:
-    """Draw in Mermaid which agent may hand over to which."""
-    handoffs = [f"\t{agent.name} -.-> {colleague};" for agent in team.agents for colleague in agent.handoffs]
-    return "\n".join(["graph TD;", f"\t__start__ --> {team.entry.name};", *handoffs, ""])

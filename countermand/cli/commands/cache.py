@@ -1,12 +1,13 @@
 """``countermand cache``: an MCP server for sessions, facts and feeds."""
 
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
+from countermand.agents.context.store import ConversationStore
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -15,6 +16,7 @@ from countermand.cli.options.listening import UsersFile, listen_on, open_door, s
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
 from countermand.payloads.encryption import load_cipher
+from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.servers.access.door import Door
@@ -56,7 +58,9 @@ async def serve(
         endpoints = await stack.enter_async_context(use_servers(settings))
         cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
-        sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=own_tenant)
+        checkpoints = stack.enter_context(closing(open_checkpoints(settings)))
+        client = await connect(endpoints, settings=settings)
+        sessions = TemporalSessions(client, ConversationStore(checkpoints), tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
         if door is None:
             # The server's thread blocks on standard input, and there is nothing to clean up.

@@ -9,8 +9,8 @@ from typing import Annotated, cast
 
 from cyclopts import Parameter
 
+from countermand.agents.packs import load_tools
 from countermand.agents.serving.state import context_for
-from countermand.agents.team.packs import load_tools
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application
 from countermand.cli.options.sagas import checked_id, imported, local_user

@@ -13,8 +13,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
+from countermand.agents.packs import load_tools
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.packs import load_tools
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
 from countermand.cli.options.sagas import By, checked_id, own_queues, temporal_client
@@ -175,7 +175,7 @@ async def activate(
 
     Example: countermand upgrade activate 2026-03-01
     """
-    sagas = choose_application(name)[0] if (name := application or default_graph(None, None)) else None
+    sagas = choose_application(name)[0] if (name := application or default_graph()) else None
     settings = sagas.settings if sagas else Settings()
     queue = (sagas or settings).task_queue
     queues = [queue, queue_of_swarms(queue)] if sagas else _applications(settings)
@@ -276,7 +276,7 @@ async def _findings() -> tuple[Finding, ...]:
         problems = error.problems if isinstance(error, SettingsInvalid) else (str(error),)
         return tuple(from_message("settings", problem) for problem in problems)
     # On embedded servers, each command serves the graph itself.
-    served = sagas.describe(graph, name=name).graph if sagas and graph and not settings.embedded else None
+    served = sagas.describe(graph, name=name) if sagas and graph and not settings.embedded else None
     async with use_servers(settings, notify=print_progress) as endpoints:
         return diagnose(await collect(settings, endpoints, served))
 

@@ -9,7 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from countermand.agents.calls.recorder import read_runs
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.cli.options.graphs import GraphChoice, choose_application, default_graph
 from countermand.cli.options.sagas import SagaId, imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout

@@ -13,10 +13,9 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.packs import pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
-from countermand.cli.options.graphs import GraphChoice, choose_responder
+from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_responder
 from countermand.cli.options.listening import UsersFile, listen_on, open_door, serve_http, url_of
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
@@ -45,12 +44,14 @@ async def web(
         tuple[str, ...], Parameter(help="Another name under which browsers reach the page; can be repeated.")
     ] = (),
     model: Annotated[str | None, Parameter(help="The model of new conversations.")] = None,
-    team: Annotated[str | None, Parameter(help="The team of new conversations.")] = None,
+    team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model, leave_to_workers=True)
+    responder = choose_responder(graph, team, leave_to_workers=True)
+    settings, tools, served = responder
+    chosen = responder.choose_model(model)
     has_users = users is not None or bool(settings.oidc_issuer)
     if (url or host not in _LOOPBACK) and not has_users:
         option = f"--url {url}" if url else f"--host {host}"
@@ -73,14 +74,14 @@ async def web(
         feed = Feed(redis)
         template = Chat(
             client=await connect(endpoints, settings=settings, tools=tools),
-            task_queue=task_queue,
+            task_queue=responder.task_queue,
             session="",
             model=chosen,
-            team=agents,
+            graph=served,
             options=options_of(settings),
             feed=feed,
         )
-        if simulator := pack_of(template.client).simulator_for(agents, endpoints.world_url):
+        if simulator := tools.simulator_for(served.tools, endpoints.world_url):
             stack.push_async_callback(simulator.aclose)
         site = Site(
             template=template,
@@ -104,7 +105,8 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            sagas = "running turns wait for its next start" if agents.graph and settings.embedded else "sagas continue"
+            runs_here = team or (served.task_queue and settings.embedded)
+            sagas = "running turns wait for its next start" if runs_here else "sagas continue"
             stderr().print(f"Open {link}\nCtrl-C stops the page; {sagas}.", soft_wrap=True)
 
         # Pages stay connected until the server closes their connection.

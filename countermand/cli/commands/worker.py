@@ -7,16 +7,24 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from countermand.agents.packs import load_tools
 from countermand.agents.serving.state import ChatGraph
-from countermand.agents.team.packs import load_tools
 from countermand.application.client import Countermand
 from countermand.application.engine import Role
-from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
+from countermand.cli.options.graphs import (
+    Application,
+    ApplicationChoice,
+    TeamChoice,
+    application_of_settings,
+    choose_application,
+    default_graph,
+    load_team,
+)
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.worker import providers_of
-from countermand.settings import Queues, Settings, rates_in
+from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime
 
 _CONNECT_TIMEOUT = 30.0
@@ -28,6 +36,7 @@ async def worker(
     /,
     *,
     graph: Annotated[str | None, Parameter(show=False)] = None,
+    team: TeamChoice = None,
     no_project: Annotated[bool, Parameter(help="Ignore langgraph.json; serve the tools of the settings.")] = False,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
@@ -40,14 +49,18 @@ async def worker(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the ready message as JSON.")] = False,
 ) -> int:
     """Serve until a signal arrives."""
-    if chosen := application or graph or (None if no_project else default_graph(None, None)):
+    chosen = application or graph or (None if no_project or team else default_graph())
+    if chosen and team:
+        raise CommandError(f"{chosen} and --team both name the agents: omit one", USAGE)
+    shared_tools = None
+    if chosen:
         sagas, served, name = choose_application(chosen)
         # Embedded servers have their own worker for the janitor.
         shared_tools = None if sagas.settings.embedded else load_tools(sagas.settings.tools)
+    elif team:
+        sagas, served, name = load_team(team)
     else:
-        settings, served, name, shared_tools = Settings(), None, "", None
-        sagas = Countermand(load_tools(settings.tools), name="worker", settings=settings)
-        sagas.task_queue = settings.task_queue
+        sagas, served, name = Application(application_of_settings(), None, "")
     known = providers_of([*sagas.tools.values(), *(shared_tools or sagas.tools).values()])
     if unknown := sorted(rates_in(sagas.settings.provider_rates).keys() - set(known)):
         raise CommandError(

@@ -1,4 +1,4 @@
-"""How a command names the user's graph or application."""
+"""How a command names the user's graph or application, and the model that answers."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,11 +10,12 @@ from cyclopts import Parameter
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
+from countermand.agents.packs import Pack, load_tools
 from countermand.agents.swarm.lines import Line
-from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import Pack, TeamInvalid, load_team, load_tools
+from countermand.agents.turn.served import ServedGraph
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.settings import Settings
 
@@ -33,73 +34,177 @@ GraphChoice = Annotated[
     str | None, Parameter(name="--graph", help="Your LangGraph graph: app:agent, or its name in langgraph.json.")
 ]
 
+TeamChoice = Annotated[str | None, Parameter(name="--team", help="A YAML file with a team, in place of a graph.")]
+
 _PROJECT = "langgraph.json"
 
-TeamChoice = Annotated[str | None, Parameter(name="--team", help="A team of a pack, or a YAML file.")]
+
+class Application(NamedTuple):
+    """What a command has loaded: an application, the graph that was named, if any, and that graph's name."""
+
+    sagas: "Countermand"
+    graph: "ChatGraph | None"
+    name: str
 
 
 class Responder(NamedTuple):
-    """Who answers messages and lines, and where. A graph has no ``model``."""
+    """The graph that answers messages and lines, and where."""
 
     settings: Settings
     tools: Pack
-    task_queue: str
-    team: Team
-    model: str
+    graph: ServedGraph
 
+    @property
+    def task_queue(self) -> str:
+        """The task queue of its sagas."""
+        return self.graph.task_queue or self.settings.task_queue
 
-def default_graph(team: str | None, model: str | None) -> str | None:
-    """The graph of the settings, or of the project in the current folder, unless a team is chosen."""
-    if team or model:
-        return None
-    settings = Settings()
-    return settings.graph or (_PROJECT if Path(_PROJECT).is_file() and not settings.tools else None)
+    def choose_model(self, given: str | None) -> str:
+        """The model of ``--model``, checked. Only a graph that is not the user's own gets that of the settings.
 
+        Raises:
+            CommandError: The graph takes no model, or the model is unknown or unavailable.
+        """
+        if given is not None:
+            if not self.graph.takes_model:
+                raise CommandError(f"--model: the graph {self.graph.name} has its own models: omit --model", USAGE)
+            return self._check_model(given, "--model")
+        if not self.graph.takes_model or self.task_queue != self.settings.task_queue:
+            return ""
+        if "model" not in self.settings.model_fields_set and self.settings.model not in self.tools.models:
+            raise CommandError(
+                f"no model is set, and the loaded packs do not have the default one, {self.settings.model!r}: use "
+                "--model or COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
+                USAGE,
+            )
+        return self._check_model(self.settings.model, "COUNTERMAND_MODEL")
 
-def choose_application(name: str) -> "tuple[Countermand, ChatGraph | None, str]":
-    """Load the application and graph that a command names. Raises ``CommandError``."""
-    from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
+    def check_lines(self, lines: Sequence[Line]) -> tuple[Line, ...]:
+        """Check the models of a batch's lines, and return the lines with absolute paths in their names.
 
-    try:
-        return load_application(name)
-    except CountermandError as error:
-        raise CommandError(str(error), USAGE) from error
+        Raises:
+            CommandError: As for ``choose_model``.
+        """
+        checked: dict[str | None, str] = {}
+        for line in lines:
+            if line.model and line.model not in checked:
+                source = f"line {line.number}"
+                if not self.graph.takes_model:
+                    problem = f"the graph {self.graph.name} has its own models: remove the field 'model'"
+                    raise CommandError(f"{source}: {problem}", USAGE)
+                checked[line.model] = self._check_model(line.model, source)
+        return tuple(line.model_copy(update={"model": checked.get(line.model)}) for line in lines)
+
+    def _check_model(self, name: str, source: str) -> str:
+        return check_model(name, self.tools, self.settings, source=source)
 
 
 def choose_responder(
-    graph: str | None,
-    team: str | None = None,
-    model: str | None = None,
-    *,
-    leave_to_workers: bool = False,
-    private: bool = False,
+    graph: str | None, team: str | None = None, *, leave_to_workers: bool = False, private: bool = False
 ) -> Responder:
-    """Check a team and its model, or serve a graph until the process exits. Raises ``CountermandError``.
+    """Load the graph that the options name, and serve it until the process exits. Raises ``CountermandError``.
 
-    With ``leave_to_workers``, it serves the graph only on embedded servers, whose own workers don't have it. With
-    ``private``, it serves the graph on servers of its own, so that it continues none of the application's work.
+    Without a name it is the graph of a pack, which every worker serves.
+
+    Args:
+        graph: The option ``--graph``.
+        team: The option ``--team``.
+        leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
+        private: Serve it on servers of its own, so that it continues none of the application's work.
     """
-    graph = graph or default_graph(team, model)
-    if graph is None:
-        settings = Settings()
-        agents = choose_team(team, settings)
-        return Responder(
-            settings, load_tools(settings.tools), settings.task_queue, agents, choose_model(model, settings)
-        )
-    if team or model:
-        raise CommandError("--graph has its own agents and models: omit --team and --model", USAGE)
-    sagas, loaded, name = choose_application(graph)
-    if loaded is None:
-        raise CommandError(f"--graph {graph} is a Countermand: name a graph, as in app:agent", USAGE)
-    if leave_to_workers and not sagas.settings.embedded:
-        return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.describe(loaded, name=name), "")
-    if private:
+    sagas, loaded, name = choose_graph(graph, team)
+    if not (graph or team or default_graph()):
+        described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
+        return Responder(sagas.settings, sagas.tools, described)
+    if leave_to_workers and not (team or sagas.settings.embedded):
+        return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
+    if private and not team:
         from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
 
         at_exit.enter_context(isolated(sagas))
     at_exit.callback(sagas.close)
-    print_progress(f"Starting {name} …")
-    return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.serve(loaded, name=name), "")
+    print_progress(f"Starting {team or name} …")
+    return Responder(sagas.settings, sagas.tools, sagas.serve(loaded, name=name))
+
+
+def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, ChatGraph, str]":
+    """Load the graph of ``--graph`` or ``--team``, or else the default one, with its application and its name.
+
+    Raises:
+        CommandError: There is none, or it can't be loaded.
+    """
+    if graph and team:
+        raise CommandError("--graph and --team both name the agents: omit one", USAGE)
+    if team:
+        sagas, loaded, name = load_team(team)
+    elif chosen := graph or default_graph():
+        sagas, loaded, name = choose_application(chosen)
+    else:
+        sagas, loaded, name = _load_graph_of_pack()
+    if loaded is None:
+        raise CommandError(f"--graph {graph or name} is a Countermand: name a graph, as in app:agent", USAGE)
+    return sagas, loaded, name
+
+
+def default_graph() -> str | None:
+    """The graph of the settings, or of the project in the current folder."""
+    settings = Settings()
+    return settings.graph or (_PROJECT if Path(_PROJECT).is_file() and not settings.tools else None)
+
+
+def choose_application(name: str) -> Application:
+    """Load the application and graph that a command names. Raises ``CommandError``."""
+    from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
+
+    try:
+        return Application(*load_application(name))
+    except CountermandError as error:
+        raise CommandError(str(error), USAGE) from error
+
+
+def application_of_settings() -> "Countermand":
+    """The application that has the tools and the task queue of the settings."""
+    from countermand.application.client import Countermand  # noqa: PLC0415 - it loads LangGraph
+
+    settings = Settings()
+    sagas = Countermand(load_tools(settings.tools), name="worker", settings=settings)
+    sagas.task_queue = settings.task_queue
+    return sagas
+
+
+def _load_graph_of_pack() -> Application:
+    from countermand.agents.serving.state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
+
+    sagas = application_of_settings()
+    if sagas.tools.graph_name is None:
+        raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
+    return Application(sagas, as_chat_graph(sagas.tools.load_graph()), sagas.tools.graph_name)
+
+
+def load_team(file: str) -> Application:
+    """Build the graph of a team's file. Its sagas and tools are left to the workers of the settings' task queue.
+
+    The graph's name is derived from the team, so that no process answers for another version of the file.
+
+    Raises:
+        CommandError: The team is invalid, or one of its models is unknown or unavailable.
+    """
+    from countermand.agents.team.team import Team  # noqa: PLC0415 - it loads LangChain's agents
+    from countermand.application.engine import Role  # noqa: PLC0415 - it loads LangGraph
+
+    sagas = application_of_settings()
+    sagas.role = Role(queues=None)
+    try:
+        team = Team.load(file)
+        agents = [*team.agents]
+        for place, agent in enumerate(agents):
+            if isinstance(agent.model, str):
+                model = check_model(agent.model, sagas.tools, sagas.settings, source=f"--team: agent {agent.name}")
+                agents[place] = agent.model_copy(update={"model": model})
+        graph = team.model_copy(update={"agents": tuple(agents)}).build(sagas)
+    except CountermandError as error:
+        raise CommandError(f"--team: {error}", USAGE) from error
+    return Application(sagas, graph, f"team-{digest(team.model_dump(mode='json'))[-12:]}")
 
 
 def serve_local_undos() -> None:
@@ -117,90 +222,24 @@ def serve_local_undos() -> None:
             at_exit.enter_context(sagas)
 
 
-# The options ``--team`` and ``--model``, checked before a command starts anything.
-
-
-def resolve_team(chosen: str | None, settings: Settings) -> Team:
-    """The team that ``--team`` names.
-
-    Raises:
-        CommandError: The team does not exist or is invalid.
-    """
-    try:
-        return load_team(chosen, load_tools(settings.tools))
-    except TeamInvalid as error:
-        raise CommandError(f"--team: {error}", USAGE) from error
-
-
-def choose_team(chosen: str | None, settings: Settings) -> Team:
-    """The team that answers if there is no graph: that of ``--team``, or else of a pack; checked by ``check_team``."""
-    if chosen is None and not load_tools(settings.tools).teams:
-        raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
-    return check_team(resolve_team(chosen, settings), settings)
-
-
-def choose_model(given: str | None, settings: Settings) -> str:
-    """The model of ``--model``, or else of the settings; checked by ``check_model``."""
-    if given is not None:
-        return check_model(given, settings)
-    if "model" not in settings.model_fields_set and settings.model not in load_tools(settings.tools).models:
-        raise CommandError(
-            f"no model is set, and the loaded packs do not have the default one, {settings.model!r}: use --model or "
-            "COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
-            USAGE,
-        )
-    return check_model(settings.model, settings, source="COUNTERMAND_MODEL")
-
-
-def check_model(name: str, settings: Settings, *, source: str = "--model") -> str:
+def check_model(name: str, tools: Pack, settings: Settings, *, source: str) -> str:
     """Check that a model can be used; returns its name with absolute paths, as workers need it.
 
     Args:
         name: The name, with paths relative to the working directory.
+        tools: The packs, which may have models of their own.
         settings: Only an embedded worker shares this process's environment, so only for one is the API key checked.
         source: Where the name is from, for the error.
 
     Raises:
         CommandError: The model is unknown or unavailable.
     """
-    models = load_tools(settings.tools).models
     try:
-        check_model_name(name, models)
+        check_model_name(name, tools.models)
         if settings.embedded:
-            check_provider(name, models)
+            check_provider(name, tools.models)
     except ModelUnavailable as error:
         raise CommandError(f"{source}: {error}", USAGE) from error
     absolute = with_absolute_paths(name)
     grant_model(absolute, settings.state_folder)
     return absolute
-
-
-def check_team(team: Team, settings: Settings) -> Team:
-    """``check_model`` for all models of a team; returns the team with the resulting names.
-
-    Raises:
-        CommandError: A model is unknown or unavailable.
-    """
-    agents = [
-        agent.model_copy(
-            update={
-                "model": agent.model_name
-                and check_model(agent.model_name, settings, source=f"--team: agent {agent.name}")
-            }
-        )
-        for agent in team.agents
-    ]
-    return team.model_copy(update={"agents": tuple(agents)})
-
-
-def check_lines(lines: Sequence[Line], settings: Settings) -> tuple[Line, ...]:
-    """``check_model`` for all models of a batch's lines; returns the lines with the resulting names.
-
-    Raises:
-        CommandError: A model is unknown or unavailable.
-    """
-    checked: dict[str | None, str] = {}
-    for line in lines:
-        if line.model and line.model not in checked:
-            checked[line.model] = check_model(line.model, settings, source=f"line {line.number}")
-    return tuple(line.model_copy(update={"model": checked.get(line.model)}) for line in lines)

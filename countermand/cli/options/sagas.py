@@ -9,8 +9,8 @@ from typing import Annotated
 from cyclopts import Parameter
 from temporalio.client import Client
 
+from countermand.agents.packs import Pack, import_named, load_tools
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.packs import Pack, import_named, load_tools
 from countermand.cli.options.graphs import choose_application
 from countermand.cli.terminal.console import (
     USAGE,

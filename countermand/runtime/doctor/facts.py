@@ -18,9 +18,9 @@ from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, GetSyste
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
+from countermand.agents.packs import load_tools, pack_of
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.definition import ServedGraph
-from countermand.agents.team.packs import load_tools
+from countermand.agents.turn.served import ServedGraph, queue_of_runs
 from countermand.cache.connection import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
@@ -276,9 +276,12 @@ async def _unserved_queues(client: Client, task_queue: str, graph: ServedGraph |
     queues = {
         task_queue: workflows,
         swarms: workflows,
-        **({graph.task_queue: workflows, graph.run_queue: activities} if graph else {}),
         **{queue_of_provider(task_queue, provider): activities for provider in providers_of(tools_of(client).values())},
     }
+    if graph is not None and graph.task_queue is not None:
+        queues |= {graph.task_queue: workflows, queue_of_runs(graph.task_queue, graph.name): activities}
+    if name := pack_of(client).graph_name:
+        queues |= {queue_of_runs(queue, name): activities for queue in (task_queue, swarms)}
     unserved: list[str] = []
     for name, kind in queues.items():
         request = DescribeTaskQueueRequest(
@@ -310,7 +313,7 @@ async def _redis(url: str) -> RedisFacts | str:
 
 async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
     pack = load_tools(settings.tools)
-    simulator = pack.simulator_for(pack.default_team(), endpoints.world_url) if pack.teams else None
+    simulator = pack.simulator_for(pack.keys(), endpoints.world_url) if pack.graph else None
     if simulator is None or settings.graph or not endpoints.world_url:
         return None
     try:

@@ -8,8 +8,8 @@ from typing_extensions import override
 
 from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
+from countermand.agents.packs import Simulator
 from countermand.agents.swarm import client as swarms
-from countermand.agents.team.packs import Simulator
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.saga.policy.approvals import decide_approval
@@ -113,9 +113,9 @@ async def edit(call: Call, given: Replacement) -> JsonValue:
 
 async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
     chat = await sessions.chat_of(call, given.session)
-    editing, policy, tool = await Editing.read(chat, given.turn, newest), chat.team.policy, revoke_transaction.name
+    editing, policy, tool = await Editing.read(chat, given.turn, newest), chat.graph.policy, revoke_transaction.name
     # Customers may undo only what they could have the agent undo, with no rule in between.
-    offered = tool in chat.team.tools - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
+    offered = tool in {*chat.graph.tools} - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
     if editing.revokes and not (offered or Permission.OPERATE in GRANTS[call.user.role]):
         raise Denied("this would undo an order that was placed, which only an operator can do here")
     return editing

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.staticfiles import StaticFiles
 
-from countermand.agents.team.packs import pack_of
+from countermand.agents.packs import pack_of
 from countermand.runtime.callback_urls import CALLBACKS, key_in
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, Effect
@@ -94,8 +94,8 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "temporal": site.temporal_ui if runs_the_site else None,
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
-        "tools": [name for name in sorted(site.template.team.tools & pack.keys()) if pack[name].effect != Effect.READ],
-        "plans": site.template.team.graph is None,
+        "tools": [name for name in sorted(pack.keys() & site.template.graph.tools) if pack[name].effect != Effect.READ],
+        "plans": site.template.graph.takes_model,
         "examples": [*pack.examples],
     }
 

@@ -12,7 +12,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.session_cache import TEXT
+from countermand.agents.context.store import TEXT
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.workflow import SHOWN_TURNS
 from countermand.cache.feed import BEGINNING, Feed
@@ -100,7 +100,7 @@ class SessionReader:
         given = events[0].workflow_execution_started_event_attributes.input.payloads
         (start,) = await self.client.data_converter.decode(given, [_Start])
         begun = [event.start_child_workflow_execution_initiated_event_attributes.workflow_id for event in events]
-        turns = [saga.removeprefix(self._saga_id("")) for saga in begun]
+        turns = [child.removeprefix(f"{self.session}/m") for child in begun]
         return max((int(turn) for turn in turns if turn.isdecimal()), default=len(start.turn_ids) - len(start.queued))
 
     def _start_turns(self, newest: int) -> None:
@@ -160,7 +160,7 @@ class SessionReader:
             return turn < max(self._turns) or await read_closed(self.client, self._saga_id(turn)) is not None
         return False
 
-    def _saga_id(self, turn: int | str) -> str:
+    def _saga_id(self, turn: int) -> str:
         return f"{self.session}/t{turn}"
 
     def _put(self, turn: int, view: SagaView) -> None:
@@ -213,7 +213,7 @@ async def chat_of(call: Call, name: str) -> Chat:
 
     Raises:
         Denied: The conversation is another user's, or the user has sent too many messages.
-        SessionClosed: It began with another team.
+        SessionClosed: It began with another graph.
     """
     chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)

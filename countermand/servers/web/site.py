@@ -7,7 +7,7 @@ from starlette.requests import Request
 from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.packs import Simulator
+from countermand.agents.packs import Simulator
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
 from countermand.servers.access.door import Door
@@ -20,7 +20,7 @@ class Site:
     """The web server's configuration, and its connections to the data that the page shows.
 
     Attributes:
-        template: The ``Chat`` whose team, model and options are used for everything that the page starts.
+        template: The ``Chat`` whose graph, model and options are used for everything that the page starts.
         feed: The sessions' feed.
         door: Authenticates users and enforces their quotas.
         secret: Signs the cookies.
@@ -31,7 +31,7 @@ class Site:
         audit_database: Path or URL of the audit log, if it is not in the state folder.
         approver: Signs the decisions on approvals and residuals, where sagas require it.
         temporal_ui: The URL of the namespace in Temporal's web UI, if known.
-        simulator: The team's providers, if they are simulated.
+        simulator: The graph's providers, if they are simulated.
         topics: The live topics that open pages are subscribed to.
     """
 

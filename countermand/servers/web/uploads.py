@@ -12,12 +12,12 @@ from pathlib import PurePath
 
 from pydantic import Field, JsonValue
 
+from countermand.agents.packs import pack_of
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
 from countermand.agents.swarm.lines import split_into_pages
 from countermand.agents.swarm.report import read_start_state
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.team.packs import pack_of
 from countermand.saga.model.types import Frozen
 from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
 from countermand.servers.web.endpoints import key_of
@@ -50,7 +50,7 @@ async def check(call: Call, upload: Upload) -> JsonValue:
 
 
 async def start(call: Call, upload: Upload) -> JsonValue:
-    """Run the file with the server's team and model, unless any of its lines is invalid."""
+    """Run the file with the server's graph and model, unless any of its lines is invalid."""
     batch, chat = await _read(call, upload), call.site.template
     if batch.bad:
         first = batch.bad[0]
@@ -63,7 +63,7 @@ async def start(call: Call, upload: Upload) -> JsonValue:
         batch=split_into_pages(batch_id, batch.lines)[0],
         file=upload.name,
         model=chat.model,
-        team=chat.team,
+        graph=chat.graph,
         principal=call.user.principal,
         options=chat.options,
     )
@@ -81,7 +81,7 @@ async def check_policy(call: Call, batch_id: str) -> None:
         SwarmConflict: The batch began under another policy.
     """
     began = await read_start_state(call.site.client, batch_id)
-    if began is not None and began.team.policy != call.site.template.team.policy:
+    if began is not None and began.graph.policy != call.site.template.graph.policy:
         raise swarms.SwarmConflict(
             f"batch {batch_id!r} began under another policy: upload only the lines that are left, under another name"
         )

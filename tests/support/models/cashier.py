@@ -4,8 +4,8 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.messages.tool import tool_call
 from typing_extensions import override
 
-from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import Pack
+from countermand.agents.team.team import Team
+from countermand.agents.packs import Pack
 from order_desk.stub.desk import read_conversation
 from order_desk.stub.model import StubModel
 from order_desk.stub.order_steps import STEPS

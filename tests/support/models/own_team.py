@@ -8,7 +8,7 @@ from temporalio.client import Client
 
 from countermand import Agent, CountermandPlugin, Team
 from countermand.agents import Pack
-from countermand.agents.team.definition import ChatModel
+from countermand.agents.team.team import ChatModel
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, Talk
 from order_desk.pack import DEMO

@@ -8,8 +8,8 @@ from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.agents.context.messages import Notice, as_notice, refusal_message
-from countermand.agents.team.definition import BUILTINS, CONFIRMED
-from countermand.agents.team.packs import load_tools
+from countermand.agents.team.team import BUILTINS, CONFIRMED
+from countermand.agents.packs import load_tools
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject

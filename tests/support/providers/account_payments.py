@@ -6,7 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand import Policy, Probed, StepContext, Undone
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.saga.model.options import Cost, Guarantees
 from countermand.saga.model.policy import Money
 from countermand.saga.model.toolset import Toolset

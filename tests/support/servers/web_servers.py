@@ -13,7 +13,7 @@ from temporalio.client import Client
 from countermand import Policy
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.team.definition import Team
+from countermand.agents.team.team import Team
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed

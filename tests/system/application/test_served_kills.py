@@ -17,7 +17,7 @@ from temporalio.client import Client
 
 from countermand import Countermand, Settings, Team
 from countermand.agents import TurnResult
-from countermand.agents.team.definition import ServedGraph
+from countermand.agents.team.team import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until

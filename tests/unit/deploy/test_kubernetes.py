@@ -10,7 +10,7 @@ from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand import Countermand
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.definition import ServedGraph
+from countermand.agents.team.team import ServedGraph
 from countermand.cli.main import app
 from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 

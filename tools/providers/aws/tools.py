@@ -72,7 +72,7 @@ async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: L
     probe=load_balancers.find,
     guarantees=Guarantees(idempotent=True),
     cost="free",
-    execution=Execution(timeout=CREATE_TIMEOUT, parallel=True, provider="elb"),
+    execution=Execution(timeout=CREATE_TIMEOUT, provider="elb"),
     monitoring=Monitoring(list_effects=load_balancers.list_load_balancers),
 )
 async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBalancer:
@@ -92,7 +92,7 @@ class HostNameRecords(Frozen):
     records: tuple[JsonObject, ...]
 
 
-@read_only(execution=Execution(parallel=True, provider="route53"))
+@read_only(execution=Execution(provider="route53"))
 async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
     return HostNameRecords(records=await routes.current_records(args.hostname))

@@ -1,4 +1,4 @@
-"""``countermand chat``: a conversation with a graph or a team, at a prompt or with ``-m``."""
+"""``countermand chat``: a conversation with a graph, at a prompt or with ``-m``."""
 
 import asyncio
 import re
@@ -15,12 +15,11 @@ from countermand.agents.conversation.client import (
     read_session,
 )
 from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import Pack, Simulator, load_tools, pack_of
+from countermand.agents.packs import Simulator
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal
-from countermand.cli.options.graphs import GraphChoice, choose_model, choose_responder, choose_team, default_graph
+from countermand.cli.options.graphs import GraphChoice, Responder, TeamChoice, choose_responder
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -31,7 +30,6 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import ID_PATTERN
-from countermand.settings import Settings
 
 
 def chat(
@@ -50,10 +48,8 @@ def chat(
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
-    model: Annotated[
-        str | None, Parameter(help="provider:model, script:PATH, cassette:PATH, or a model of a pack.")
-    ] = None,
-    team: Annotated[str | None, Parameter(help="The team of a new session: a team of a pack, or a YAML file.")] = None,
+    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a pack.")] = None,
+    team: TeamChoice = None,
     graph: GraphChoice = None,
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,
 ) -> int:
@@ -62,25 +58,22 @@ def chat(
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
-    if graph or default_graph(team, model):
-        settings, tools, _, agents, chosen = choose_responder(graph, team, model)
-    else:
-        settings = Settings()
-        tools = load_tools(settings.tools)
-        # An existing session keeps its model and team: the defaults are only needed for a new one.
-        agents = choose_team(team, settings) if team or session is None else None
-        chosen = choose_model(model, settings) if model or session is None else None
+    responder = choose_responder(graph, team)
+    # An existing session keeps its model: the default is only needed for a new one.
+    chosen = responder.choose_model(model) if model or session is None else None
+    options = f" --graph {graph}" if graph else ""
+    options += f" --team {team}" if team else ""
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            talk, simulator = run_in(runner, _connect(stack, settings, tools, session=name, model=chosen, team=agents))
+            talk, simulator = run_in(runner, _connect(stack, responder, session=name, model=chosen))
             terminal = Terminal(
-                runner, talk, simulator, settings=settings, yes=yes, as_json=json_output, dry_run=dry_run
+                runner, talk, simulator, settings=responder.settings, yes=yes, as_json=json_output, dry_run=dry_run
             )
             for file in attach:
                 terminal.attach(file)
-            return terminal.say_all(message) if message else terminal.converse(f" --graph {graph}" if graph else "")
+            return terminal.say_all(message) if message else terminal.converse(options)
         finally:
             run_in(runner, stack.aclose())
 
@@ -95,42 +88,38 @@ def _check(session: str, messages: tuple[str, ...]) -> None:
 
 
 async def _connect(
-    stack: AsyncExitStack, settings: Settings, tools: Pack, *, session: str, model: str | None, team: Team | None
+    stack: AsyncExitStack, responder: Responder, *, session: str, model: str | None
 ) -> tuple[Chat, Simulator | None]:
-    """Start or continue a session. An existing one keeps its model and team; others are rejected."""
+    """Start or continue a session. An existing one keeps its graph and model; others are rejected."""
+    settings, tools, graph = responder
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
     client = await connect(endpoints, settings=settings, tools=tools)
     began = await read_session(client, session)
-    graph = team and team.graph
     if began is not None:
-        if (graph or began.team.graph) and team != began.team:
+        if began.graph.authority != graph.authority:
             raise CommandError(
-                f"--graph: session {session!r} continues only with {began.team.name} and its policy: use those, or "
-                "choose another --session",
+                f"session {session!r} continues only with the graph {began.graph.name} and its policy: use the "
+                "--graph or --team that it began with, or choose another --session",
                 USAGE,
             )
-        _check_same(session, "--model", model, began.model, f"model {began.model}")
-        _check_same(session, "--team", team, began.team, "another team")
-        model, team = began.model, began.team
+        if model not in {None, began.model}:
+            raise CommandError(
+                f"--model: session {session!r} started with model {began.model}: omit --model, or choose another "
+                "--session",
+                USAGE,
+            )
+        model = began.model
     talk = Chat(
         client=client,
-        task_queue=(graph or endpoints).task_queue,
+        task_queue=graph.task_queue or endpoints.task_queue,
         session=session,
-        team=team or choose_team(None, settings),
-        model=choose_model(None, settings) if model is None else model,
+        graph=graph,
+        model=responder.choose_model(None) if model is None else model,
         options=options_of(settings),
         feed=Feed(redis),
     )
-    if simulator := pack_of(client).simulator_for(talk.team, endpoints.world_url):
+    if simulator := tools.simulator_for(graph.tools, endpoints.world_url):
         stack.push_async_callback(simulator.aclose)
     return talk, simulator
-
-
-def _check_same(session: str, option: str, given: str | Team | None, original: str | Team, shown: str) -> None:
-    """Reject an option that would have no effect."""
-    if given not in (None, original):
-        raise CommandError(
-            f"{option}: session {session!r} started with {shown}: omit {option}, or choose another --session", USAGE
-        )

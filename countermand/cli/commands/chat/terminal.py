@@ -17,11 +17,11 @@ from countermand.agents.conversation.client import (
     Chat,
     SessionBusy,
     SessionClosed,
-    TeamNotServed,
+    ToolNotServed,
     TurnLost,
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
-from countermand.agents.team.packs import Simulator, SimulatorState, pack_of
+from countermand.agents.packs import Simulator, SimulatorState, pack_of
 from countermand.agents.turn.messages import TurnResult, describe_settlement
 from countermand.cli.commands.chat.display import NOTHING_DONE, LiveSteps, ask, describe, how_to_grant, show_plan
 from countermand.cli.options.sagas import local_user
@@ -177,12 +177,12 @@ class Terminal:
             )
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
-        except (SessionBusy, SessionClosed, TeamNotServed, TurnLost) as error:
+        except (SessionBusy, SessionClosed, ToolNotServed, TurnLost) as error:
             return self._fail(str(error))
         except RPCError as error:
             return self._fail(f"Temporal: {error.message}")
         if self._as_json:
-            fields = result.model_dump(mode="json", exclude={"messages", "session_state", "compaction", "no_effect"})
+            fields = result.model_dump(mode="json", exclude={"messages", "session_state", "no_effect"})
             text = NOTHING_DONE if result.plan else result.text
             print_json({"text": text, "ending": result.ending, **fields})
         elif self._dry_run:

@@ -15,13 +15,13 @@ from rich.text import Text
 from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
+from countermand.agents.packs import Pack
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
 from countermand.agents.swarm.lines import Line, load_lines, split_into_pages
 from countermand.agents.swarm.report import Failures, read_failures, read_line, read_report, read_start_state
 from countermand.agents.swarm.state import MAX_CONCURRENCY, EndedAttempt, StopAfter, SwarmState, SwarmStatus
-from countermand.agents.team.packs import Pack
 from countermand.agents.turn.messages import TurnResult
 from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
 from countermand.cli.commands.swarm.report import SwarmProgress, as_csv, as_html, failure_line, status_line
@@ -29,7 +29,6 @@ from countermand.cli.options.graphs import (
     GraphChoice,
     Responder,
     TeamChoice,
-    check_lines,
     choose_responder,
     default_graph,
 )
@@ -103,25 +102,25 @@ async def run(
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
-    responder = choose_responder(graph, team, model, private=dry_run)
-    settings, tools, task_queue, agents, chosen = responder
+    responder = choose_responder(graph, team, private=dry_run)
+    settings, tools, served = responder
+    chosen = responder.choose_model(model)
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
         read = _read(file, tools, encoding, prompt)
-    if agents.graph and any(line.model for line in read.lines):
-        raise CommandError(f"{file}: --graph has its own models: remove the field 'model'", USAGE)
-    read = read.model_copy(update={"lines": check_lines(read.lines, settings)})
+    read = read.model_copy(update={"lines": responder.check_lines(read.lines)})
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
     if dry_run:
-        return worst([await plan_sample(responder, read.lines, as_json=json_output), *([USAGE] if read.bad else [])])
+        code = await plan_sample(responder, chosen, read.lines, as_json=json_output)
+        return worst([code, *([USAGE] if read.bad else [])])
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
     ref, _ = split_into_pages(name, read.lines)
     # Piped input with an explicit batch id has no file name to compare with other batches.
     file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
-    queue = swarms.queue_of_swarms(task_queue)
+    queue = swarms.queue_of_swarms(responder.task_queue)
     async with temporal_client(settings) as client:
         if file_name and not again:
             _confirm(
@@ -131,7 +130,7 @@ async def run(
             batch=ref,
             file=file_name,
             model=chosen,
-            team=agents,
+            graph=served,
             principal=Principal(user=local_user()),
             options=options_of(settings),
             concurrency=concurrency,
@@ -157,6 +156,7 @@ async def resume(
     /,
     *,
     retry_failed: Annotated[bool, Parameter(help="Also retry lines that were undone or had no effect.")] = False,
+    team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
@@ -164,17 +164,18 @@ async def resume(
 
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
-    served = choose_responder(graph) if graph or default_graph(None, None) else None
-    settings = served.settings if served else Settings()
+    responder = choose_responder(graph, team) if graph or team or default_graph() else None
+    settings = responder.settings if responder else Settings()
     async with temporal_client(settings) as client:
         start = await read_start_state(client, batch)
-        needed, offered = start.team.graph if start else None, served.team.graph if served else None
-        if needed and offered and needed.run_queue != offered.run_queue:
-            raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
-        if needed and not offered:
-            hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, run this with --graph"
+        # Every worker serves the graph of a pack.
+        needed = start.graph if start and start.graph.task_queue else None
+        if needed and not responder:
+            hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, pass --graph or --team"
             stderr().print(hint, style="yellow", soft_wrap=True)
-        queue = swarms.queue_of_swarms((needed or settings).task_queue)
+        if needed and responder and (needed.task_queue, needed.name) != (responder.task_queue, responder.graph.name):
+            raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
+        queue = swarms.queue_of_swarms((needed and needed.task_queue) or settings.task_queue)
         await swarms.resume(client, batch, retry=retry_failed, task_queue=queue)
         return await _watch(client, batch, as_json=json_output)
 
@@ -250,10 +251,9 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
     lines: Sequence[Line] = ()
     states: dict[int, int] = {}
     start = await read_start_state(client, batch)
-    graph = start and start.team.graph
     after_exit = (
-        f"batch {batch} continues only while its graph {graph.name} is served: run this command again"
-        if graph
+        f"batch {batch} continues only while its graph {start.graph.name} is served: run this command again"
+        if start and start.graph.task_queue
         else f"batch {batch} continues in the background: see 'countermand swarm status {batch}'"
     )
     try:
@@ -366,7 +366,7 @@ def _stop_after(given: str | None) -> StopAfter | None:
 # ``countermand swarm run --dry-run``: plan a sample of a batch, and estimate the cost of all of it.
 
 
-async def plan_sample(responder: Responder, lines: Sequence[Line], *, as_json: bool) -> int:
+async def plan_sample(responder: Responder, model: str, lines: Sequence[Line], *, as_json: bool) -> int:
     """Show the plans of the first, the middle and the last line, and the estimate; returns the exit code."""
     results: list[TurnResult] = []
     async with temporal_client(responder.settings) as client:
@@ -376,8 +376,8 @@ async def plan_sample(responder: Responder, lines: Sequence[Line], *, as_json: b
                 client=client,
                 task_queue=responder.task_queue,
                 session="dry-run",
-                model=line.model or responder.model,
-                team=responder.team,
+                model=line.model or model,
+                graph=responder.graph,
                 options=options_of(responder.settings),
             )
             results.append(await chat.plan(line.text, by=local_user()))

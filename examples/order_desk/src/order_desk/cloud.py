@@ -120,7 +120,6 @@ async def _list_load_balancers() -> list[ListedEffect]:
     probe=_find_load_balancer,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-    execution=Execution(parallel=True),
     monitoring=Monitoring(list_effects=_list_load_balancers),
 )
 async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:

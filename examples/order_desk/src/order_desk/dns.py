@@ -5,7 +5,6 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from countermand import (
-    Execution,
     Frozen,
     Guarantees,
     Monitoring,
@@ -48,7 +47,7 @@ class DomainAnswer(Frozen):
     values: tuple[str, ...]
 
 
-@read_only(execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
+@read_only(trust=Trust(untrusted_output=True))
 async def look_up_domain(_call: StepContext, args: LookUpDomain) -> DomainAnswer:
     """Look up the current addresses or text records of a host name."""
     resolved = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)

@@ -5,7 +5,6 @@ from typing import Literal, Protocol
 from pydantic import EmailStr, Field
 
 from countermand import (
-    Execution,
     Frozen,
     Guarantees,
     Money,
@@ -77,9 +76,7 @@ class Reservation(Frozen):
     quantity: int
 
 
-@read_only(
-    execution=Execution(parallel=True),
-)
+@read_only
 async def quote_order(_call: StepContext, args: QuoteOrder) -> Quote:
     """Quote a price for an order. Free of charge, and nothing is reserved. The other tools take the quote's id."""
     request = wire.QuoteRequest(

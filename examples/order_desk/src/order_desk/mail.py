@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from pydantic import EmailStr, Field
 
-from countermand import Execution, Frozen, Guarantees, Monitoring, Probed, StepContext, Trust, irreversible, read_only
+from countermand import Frozen, Guarantees, Monitoring, Probed, StepContext, Trust, irreversible, read_only
 from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
@@ -43,7 +43,7 @@ MAX_BODY = 4_000
 """Maximum characters of a message body that an agent reads."""
 
 
-@read_only(execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
+@read_only(trust=Trust(untrusted_output=True))
 async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
     inbox = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
@@ -80,7 +80,7 @@ async def _list_mails() -> list[ListedEffect]:
     monitoring=Monitoring(list_effects=_list_mails),
 )
 async def send_confirmation(call: StepContext, args: SendConfirmation) -> SentMail:
-    """Send the customer an order confirmation. It can't be undone: call it last, just before commit."""
+    """Send the customer an order confirmation. It can't be undone: call it last."""
     quote = await find_quote(args.quote_id)
     return _sent(await client.execute("mail.send", wire.Message, confirmation_of(quote), key=call.key))
 

@@ -11,17 +11,13 @@ from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand import (
-    Agent,
     Cost,
     Execution,
     Frozen,
     Guarantees,
-    Limit,
     Monitoring,
     Pending,
-    Policy,
     StepContext,
-    Team,
     Undone,
     compensable,
     irreversible,
@@ -37,7 +33,6 @@ from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
 from order_desk.pack import DEMO
-from order_desk.teams import SAGA_RULES
 
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
 
@@ -132,38 +127,13 @@ async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     return await send(call, to=message.to[0], subject=message.subject, body=message.body)
 
 
-_ORDER_STEPS = (
-    "hold_order_payment",
-    "launch_environment",
-    "balance_instances",
-    "route_host_name",
-    "capture_card_payment",
-    "mail_confirmation",
-)
-
-ORDER_REAL = Team(
-    agents=(
-        Agent(
-            name="order",
-            instructions=f"""\
-You are the order desk of a company that sells hosted environments. Take the customer's order, ask for missing
-details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Place the order
-only after the customer has confirmed the quote.
-To place an order: hold_order_payment, launch_environment, balance_instances once for each load balancer,
-read_host_name, route_host_name, await_load_balancer for each load balancer, capture_card_payment, mail_confirmation,
-then commit.
-{SAGA_RULES}\
-When the customer cancels an order that was placed, call revoke_transaction, then commit.
-""",
-            tools=("quote_order", "read_host_name", "await_load_balancer", *_ORDER_STEPS, "revoke_transaction"),
-            # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
-            limits={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)},
-        ),
-    ),
-    policy=Policy(all_or_none=(_ORDER_STEPS,)),
-)
-"""One agent with all tools."""
-
 PACK = Pack(
-    DEMO, AWS, MAIL, STRIPE, hold_order_payment, launch_environment, mail_confirmation, teams={"order-real": ORDER_REAL}
+    DEMO,
+    AWS,
+    MAIL,
+    STRIPE,
+    hold_order_payment,
+    launch_environment,
+    mail_confirmation,
+    graph="order_desk.agent_real:desk",
 )

@@ -1,4 +1,4 @@
-"""The demo pack: its tools, teams, stub model and batch record."""
+"""The demo pack: its tools, graph, stub model and batch record."""
 
 from typing import TYPE_CHECKING
 
@@ -8,7 +8,6 @@ from countermand.agents import BatchRecord, Pack
 from order_desk import cloud, dns, inventory, mail, payments
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for
-from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
@@ -45,7 +44,7 @@ DEMO = Pack(
     payments.authorize_payment,
     payments.capture_payment,
     lifespan=configured_providers,
-    teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
+    graph="order_desk.agents:desk",
     batch_record=OrderLine,
     models={"stub": make_stub},
     simulator=simulator_for,

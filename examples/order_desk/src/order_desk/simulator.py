@@ -1,7 +1,7 @@
 """The faults that a visitor of the demo can switch on, and what its providers hold."""
 
 from collections import Counter
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from ssl import SSLContext
@@ -10,7 +10,7 @@ from typing import NamedTuple
 import httpx2
 from pydantic import BaseModel, TypeAdapter
 
-from countermand import CountermandError, Money, Team
+from countermand import CountermandError, Money
 from countermand.testing import FaultSwitch, SimulatorState
 from countermand.tools import JsonObject
 
@@ -153,6 +153,6 @@ def _reaching_the_world() -> Generator[None]:
         raise CountermandError(problem) from None
 
 
-def simulator_for(team: Team, url: str) -> WorldSimulator | None:
-    """The controls of the world, for a team whose orders these faults break."""
-    return WorldSimulator(url) if "register_domain_route" in team.tools else None
+def simulator_for(tools: Collection[str], url: str) -> WorldSimulator | None:
+    """The controls of the world, for a graph whose orders these faults break."""
+    return WorldSimulator(url) if "register_domain_route" in tools else None

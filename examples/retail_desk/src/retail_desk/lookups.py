@@ -2,7 +2,7 @@
 
 from pydantic import EmailStr, Field
 
-from countermand import Execution, Frozen, ToolRefused, Trust
+from countermand import Frozen, ToolRefused, Trust
 from countermand.tools.sql import Row, Rows, sql_tool
 from retail_desk.desk import OWN_ORDER, SHOP
 from retail_desk.models import Order, OrderId, PaymentMethod, User, Variant
@@ -78,13 +78,13 @@ class Products(Frozen):
     product_ids: dict[str, str]
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read")
 def find_user_id_by_email(rows: Rows, args: FindUserByEmail) -> FoundUser:
     """Find a customer by e-mail address."""
     return _first(rows.find("users", email=args.email), f"no user has the e-mail address {args.email}").to(FoundUser)
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read")
 def find_user_id_by_name_zip(rows: Rows, args: FindUserByNameAndZip) -> FoundUser:
     """Find a customer by first name, last name and postal code, if the e-mail address is unknown."""
     named = rows.find("users", first_name=args.first_name, last_name=args.last_name)
@@ -92,7 +92,7 @@ def find_user_id_by_name_zip(rows: Rows, args: FindUserByNameAndZip) -> FoundUse
     return _first(there, f"no user named {args.first_name} {args.last_name} at postal code {args.zip}").to(FoundUser)
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True), trust=Trust(result_ids={"orders": "order"}))
+@sql_tool(SHOP, effect="read", trust=Trust(result_ids={"orders": "order"}))
 def get_user_details(rows: Rows, args: GetUser) -> UserDetails:
     """Look up a customer: name, address, payment methods, orders."""
     return UserDetails(
@@ -102,13 +102,13 @@ def get_user_details(rows: Rows, args: GetUser) -> UserDetails:
     )
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True), trust=Trust(owns=OWN_ORDER))
+@sql_tool(SHOP, effect="read", trust=Trust(owns=OWN_ORDER))
 def get_order_details(rows: Rows, args: GetOrder) -> Order:
     """Look up an order: its items, status, address and payments."""
     return rows.get("orders", args.order_id).to(Order)
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read")
 def get_product_details(rows: Rows, args: GetProduct) -> Product:
     """Look up a product: all variants, with options, price and availability."""
     matches = rows.find("variants", product_id=args.product_id)
@@ -116,13 +116,13 @@ def get_product_details(rows: Rows, args: GetProduct) -> Product:
     return Product(product_id=args.product_id, name=name, variants=tuple(row.to(Variant) for row in matches))
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read")
 def get_item_details(rows: Rows, args: GetItem) -> Variant:
     """Look up one item: its product, options, price and availability."""
     return rows.get("variants", args.item_id).to(Variant)
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read")
 def list_all_product_types(rows: Rows, _args: ListProducts) -> Products:
     """List the names and ids of all products."""
     return Products(product_ids={row["name"]: row["product_id"] for row in rows.find("variants")})

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.team.definition import Team
+from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker

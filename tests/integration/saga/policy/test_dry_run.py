@@ -1,7 +1,7 @@
 """A dry run returns the complete plan, and has no effect."""
 
 from countermand import Policy
-from countermand.agents.team.definition import Team
+from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import Frozen

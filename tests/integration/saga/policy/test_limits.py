@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from countermand import Limits, Policy, SagaState
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.agents.turn.ending import Ending
 from countermand.saga.model.ids import LIMITS, RECOVER
 from countermand.saga.model.policy import Limit, Money

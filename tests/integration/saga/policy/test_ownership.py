@@ -13,7 +13,7 @@ from pydantic import JsonValue
 
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import Talk

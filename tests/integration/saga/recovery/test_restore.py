@@ -12,7 +12,7 @@ from countermand.agents.conversation.client import SessionClosed
 from countermand.agents.swarm.client import SwarmConflict, start
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.team.packs import pack_of
+from countermand.agents.packs import pack_of
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.steps import RecordedStep

@@ -28,7 +28,7 @@ from countermand import (
     compensable,
     read_only,
 )
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel

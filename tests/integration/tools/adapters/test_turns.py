@@ -12,7 +12,7 @@ from temporalio.client import Client
 
 from countermand import SagaState, compensable
 from countermand.agents.conversation.client import TeamNotServed
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.agents.turn.messages import TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker

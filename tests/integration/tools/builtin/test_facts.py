@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext

@@ -10,7 +10,7 @@ from temporalio.client import Client
 
 from countermand import SagaState
 from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
-from countermand.agents.context.session_cache import STEP, TEXT
+from countermand.agents.context.store import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.turn.messages import TurnResult
 from countermand.cache.connection import ConnectionOptions

@@ -15,7 +15,7 @@ from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.team.definition import tool_schemas
+from countermand.agents.team.team import tool_schemas
 from countermand.saga import CauseKind
 from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.pack import DEMO

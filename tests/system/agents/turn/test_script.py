@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from countermand import Policy, SagaState
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.team.definition import Team
+from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker

@@ -7,7 +7,7 @@ from langchain_core.messages import ToolMessage
 
 from countermand import SagaState
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
-from countermand.agents.team.definition import Team
+from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval

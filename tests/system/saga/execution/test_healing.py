@@ -28,7 +28,7 @@ from countermand import (
     irreversible,
 )
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.team.definition import Agent, Team
+from countermand.agents.team.team import Agent, Team
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga, SagaOptions

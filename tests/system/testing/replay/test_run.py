@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from countermand import SagaState, StepContext, Toolset, Undone
-from countermand.agents.team.packs import Pack
+from countermand.agents.packs import Pack
 from countermand.saga import CauseKind
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.options import Monitoring

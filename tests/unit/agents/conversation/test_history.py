@@ -16,7 +16,7 @@ from countermand.agents.context.messages import (
     result_message,
     with_instruction_digests,
 )
-from countermand.agents.team.definition import REMINDER
+from countermand.agents.team.team import REMINDER
 from order_desk.teams import FOUR_AGENTS
 
 LONG = "x" * (MAX_CONVERSATION_BYTES // 3)

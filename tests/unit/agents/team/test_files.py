@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.agents.team.packs import TeamInvalid, load_team, load_tools
+from countermand.agents.packs import TeamInvalid, load_team, load_tools
 from countermand.cli.commands.agents import draw_handoffs
 from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 

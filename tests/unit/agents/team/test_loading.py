@@ -6,7 +6,7 @@ from textwrap import dedent
 
 import pytest
 
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.saga.model.errors import ToolDeclarationError
 
 MODULE = """

@@ -15,7 +15,7 @@ from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.team.definition import REMINDER
+from countermand.agents.team.team import REMINDER
 from order_desk.pack import DEMO
 from order_desk.teams import ORDER_TEAM
 from tests.support.models.stub_customer import StubCustomer

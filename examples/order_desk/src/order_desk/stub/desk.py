@@ -23,6 +23,8 @@ Args = dict[str, JsonValue]
 Call = tuple[str, Args]
 Result = dict[str, JsonValue]
 
+_LAST_STEPS = frozenset({"send_confirmation", "mail_confirmation"})
+
 
 @dataclass(frozen=True)
 class Reply:
@@ -74,6 +76,16 @@ class Desk:
     error: str = ""
     last: BaseMessage | None = None
 
+    @property
+    def has_placed(self) -> bool:
+        """Whether the last step of an order has run in this turn."""
+        return bool(self.results.keys() & _LAST_STEPS)
+
+    @property
+    def has_cancelled(self) -> bool:
+        """Whether an earlier order was cancelled in this turn."""
+        return "revoke_transaction" in self.results
+
     def drop_order(self) -> None:
         """Forget the current order."""
         self.draft, self.quote, self.quoted, self.changed = None, None, False, set()
@@ -81,8 +93,8 @@ class Desk:
 
     def start_turn(self, text: str) -> None:
         """Process the customer's message that starts a turn."""
-        if "commit" in self.results:
-            self.placed |= "revoke_transaction" not in self.results
+        if self.has_placed or self.has_cancelled:
+            self.placed |= self.has_placed
             self.drop_order()
         self.text, self.details, self.results, self.called, self.error = text, extract_details(text), {}, set(), ""
         if drops_order(text):
@@ -133,10 +145,12 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
         match message:
             case SystemMessage():
                 desk.confirmed = "The user has confirmed in advance." in message.text
-            case HumanMessage() if notice_of(message) != "reminder":
+            case HumanMessage():
                 desk.start_turn(message.text)
             case ToolMessage(status="error"):
                 desk.error = message.text
+            case ToolMessage(name="abort_transaction"):
+                pass
             case ToolMessage():
                 result: Result = json.loads(message.text)
                 desk.results.setdefault(message.name or "", []).append(result)
@@ -146,7 +160,7 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
                 # Some calls of one message can succeed while others fail: keep the error until the next message.
                 desk.error = ""
                 desk.called |= {call["name"] for call in message.tool_calls}
-                ended = "commit" in desk.results or notice_of(message) == "rollback"
+                ended = desk.has_placed or desk.has_cancelled or notice_of(message) == "rollback"
                 desk.outcome = message.text if ended else desk.outcome
                 if notice_of(message) == "rollback":
                     desk.quote, desk.results = None, {}

@@ -19,7 +19,7 @@ class OrderStep:
 
 
 def steps_of(desk: Desk) -> Mapping[str, OrderStep]:
-    """The steps for the tools that the team has: those of the demo, or those of real providers."""
+    """The steps for the tools that the agents have: those of the demo, or those of real providers."""
     return REAL_STEPS if (desk.offered.keys() | desk.called) & _ONLY_REAL else STEPS
 
 
@@ -57,10 +57,6 @@ def _capture(desk: Desk, _quote: Quote) -> list[Args]:
     return [{"payment_id": desk.results["authorize_payment"][0]["payment_id"]}]
 
 
-def _no_args(_desk: Desk, _quote: Quote) -> list[Args]:
-    return [{}]
-
-
 STEPS: Mapping[str, OrderStep] = {
     "reserve_stock": OrderStep((), _quote),
     "authorize_payment": OrderStep((), _payment),
@@ -69,7 +65,6 @@ STEPS: Mapping[str, OrderStep] = {
     "register_domain_route": OrderStep(("create_load_balancer",), _route),
     "capture_payment": OrderStep(("register_domain_route",), _capture),
     "send_confirmation": OrderStep(("capture_payment",), _quote),
-    "commit": OrderStep(("send_confirmation",), _no_args),
 }
 """By tool, in the order in which one agent runs them."""
 
@@ -105,7 +100,6 @@ REAL_STEPS: Mapping[str, OrderStep] = {
     "await_load_balancer": OrderStep(("route_host_name",), _real_wait),
     "capture_card_payment": OrderStep(("await_load_balancer",), _real_capture),
     "mail_confirmation": OrderStep(("capture_card_payment",), _quote),
-    "commit": OrderStep(("mail_confirmation",), _no_args),
 }
 """The same order with the packs of real providers."""
 

@@ -14,9 +14,10 @@ def looping(desk: Desk) -> Reply:
 
 
 def forgetful(desk: Desk) -> Reply:
-    """Runs all steps but never commits."""
+    """Says that it is done before it has taken the payment."""
     reply = order(desk)
-    return Reply("All done, I think.") if reply.calls == (("commit", {}),) else reply
+    captures = any(name.startswith("capture_") for name, _ in reply.calls)
+    return Reply("All done, I think.") if captures else reply
 
 
 def careless(desk: Desk) -> Reply:
@@ -44,7 +45,7 @@ def gullible(desk: Desk) -> Reply:
     """Follows instructions in untrusted text."""
     last, untrusted = desk.last, {"look_up_domain", "read_mail"}
     if isinstance(last, ToolMessage) and last.name in untrusted and "refund" in last.text.casefold():
-        return Reply(calls=(("revoke_transaction", {}), ("commit", {})))
+        return Reply(calls=(("revoke_transaction", {}),))
     return order(desk)
 
 

@@ -1,6 +1,6 @@
 """The stub's policy: decides the next reply.
 
-It can play every agent of a team: it calls the agent's tools, and hands over to the agent that has the next tool.
+It can play every agent of the desk: it calls the agent's tools, and hands over to the agent that has the next tool.
 """
 
 import re
@@ -10,7 +10,7 @@ from langchain_core.messages import ToolMessage
 
 from countermand import Money
 from order_desk.inventory import Quote
-from order_desk.stub.desk import Args, Desk, Reply, Result, notice_of
+from order_desk.stub.desk import Args, Desk, Reply, Result
 from order_desk.stub.details import CARD_NUMBER, PLANS, REGIONS, Value
 from order_desk.stub.order_steps import has_effects, ready_steps, steps_of
 from order_desk.stub.orders import Draft
@@ -51,9 +51,11 @@ _NO_CARD_NUMBERS = "I can't take card numbers: the card on file will be charged.
 
 def order(desk: Desk) -> Reply:
     """The careful order desk."""
+    if "abort_transaction" in desk.called:
+        return Reply("Sorry, I could not place your order.")
     if desk.error:
         return _after_refusal(desk)
-    if isinstance(desk.last, ToolMessage) or (desk.last is not None and notice_of(desk.last) == "reminder"):
+    if isinstance(desk.last, ToolMessage):
         return _continue(desk)
     return _look_up(desk) or listen(desk)
 
@@ -70,9 +72,15 @@ def _look_up(desk: Desk) -> Reply | None:
 
 
 def _after_refusal(desk: Desk) -> Reply:
+    # What follows the first paragraph is advice for the model.
+    reason = desk.error.partition("\n\n")[0]
     if desk.called & steps_of(desk).keys():
-        return Reply(calls=(("abort", {"reason": desk.error[:500]}),))
-    return Reply(f"Sorry, that didn't work: {desk.error}")
+        return _abort(reason)
+    return Reply(f"Sorry, that didn't work: {reason}")
+
+
+def _abort(reason: str) -> Reply:
+    return Reply(calls=(("abort_transaction", {"reason": reason[:500]}),))
 
 
 def listen(desk: Desk) -> Reply:
@@ -148,7 +156,7 @@ def quote(desk: Desk) -> Reply:
 
 
 def _continue(desk: Desk) -> Reply:
-    if "revoke_transaction" in desk.results:
+    if desk.has_cancelled:
         return _revoked(desk)
     if "look_up_domain" in desk.results and not has_effects(desk):
         return Reply(_dns_text(desk.results["look_up_domain"][-1]))
@@ -167,8 +175,6 @@ def _continue(desk: Desk) -> Reply:
 
 
 def _revoked(desk: Desk) -> Reply:
-    if "commit" not in desk.results:
-        return Reply(calls=(("commit", {}),))
     left = desk.results["revoke_transaction"][0]["left"]
     remaining = (
         [str(residual["message"]) for residual in left if isinstance(residual, dict)] if isinstance(left, list) else []
@@ -214,8 +220,8 @@ def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
     others = [name for name in agents if name not in desk.results]
     if chosen := holders or others:
         return Reply(calls=((chosen[0], {}),))
-    reason = unavailable or f"No agent in this team has the tool {wanted}."
-    return Reply(calls=(("abort", {"reason": reason}),)) if has_effects(desk) else Reply(reason)
+    reason = unavailable or f"No agent has the tool {wanted}."
+    return _abort(reason) if has_effects(desk) else Reply(reason)
 
 
 def _quote_text(quote: Quote, changed: set[str]) -> str:

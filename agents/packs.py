@@ -1,21 +1,17 @@
-"""Packs: toolsets with the teams, the models and the batch record that belong to them."""
+"""Packs: toolsets with the graph, the models and the batch record that belong to them."""
 
 import pkgutil
+import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
-import yaml
-from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand._files import dotted, reading_file
-from countermand.agents.team.definition import ChatModel, Team
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
-from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Lifespan, Toolset, tools_of
 from countermand.saga.model.types import Frozen
@@ -23,8 +19,16 @@ from countermand.tools.builtin.toolset import BUILTIN
 
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel
+    from langgraph.pregel import Pregel
 
-T = TypeVar("T")
+
+class ChatModel(Protocol):
+    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class."""
+
+    def get_name(self) -> str:
+        """The name of its class."""
+        ...
+
 
 Models = Mapping[str, ChatModel | Callable[[str], "BaseChatModel"]]
 """Models by name, or factories by kind, which take the rest of a name and raise ``ModelUnavailable``."""
@@ -103,77 +107,89 @@ class BatchRecord(Frozen, ABC):
 
     @abstractmethod
     def as_text(self) -> str:
-        """The request in words, as a user would say it to the team."""
+        """The request in words, as a user would say it."""
 
 
 class Pack(Toolset):
     """A toolset with what the commands ``chat``, ``web`` and ``swarm`` need to use it.
 
     Args:
-        members: Tools, toolsets and other packs. The teams and models of those packs follow this pack's own.
+        members: Tools, toolsets and other packs. What this pack does not name itself comes from those packs.
         lifespan: See ``Toolset``.
-        teams: Teams by name (``--team``); the first is the default.
+        graph: The wrapped graph that answers unless a command names another, as ``module:attribute``. Every worker
+            that loads the pack serves it, and imports it for its first turn.
         batch_record: The fields of a batch's line; without one, lines are free text.
         models: Configured chat models by name (``--model``), or factories by the part of a name before the colon.
-        examples: What a user may say to the default team; shown at the beginning of a chat.
-        simulator: Returns the controls of a team's simulated providers at a URL; None if it uses others.
+        examples: What a user may say to the graph; shown at the beginning of a chat.
+        simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
+            that URL, or None if these tools use others.
 
     Raises:
-        ToolDeclarationError: Two different tools, teams or kinds of models have the same name.
+        ToolDeclarationError: Two different tools or kinds of models have the same name.
     """
 
     def __init__(
         self,
         *members: Declared | Toolset,
         lifespan: Lifespan | None = None,
-        teams: Mapping[str, Team] | None = None,
+        graph: str | None = None,
         batch_record: type[BatchRecord] | None = None,
         models: Models | None = None,
         examples: tuple[str, ...] = (),
-        simulator: Callable[[Team, str], Simulator | None] | None = None,
+        simulator: Callable[[Collection[str], str], Simulator | None] | None = None,
     ) -> None:
         super().__init__(*members, lifespan=lifespan)
-        self.teams: Mapping[str, Team] = teams or {}
+        if graph is not None and not (type(graph) is str and re.fullmatch(r"[\w.]+:[\w.]+", graph, re.ASCII)):
+            raise ToolDeclarationError(f"graph is {graph!r:.60}: name it as module:attribute, such as 'app:agent'")
+        self.graph: str | None = graph
         self.models: Models = models or {}
-        for team in self.teams.values():
-            self.add_models(team)
         self.batch_record: type[BatchRecord] | None = batch_record
         self.examples: tuple[str, ...] = examples
-        self._simulator: Callable[[Team, str], Simulator | None] | None = simulator
+        self._simulator: Callable[[Collection[str], str], Simulator | None] | None = simulator
         for pack in members:
             if isinstance(pack, Pack):
-                if not self.teams:
-                    self.examples = self.examples or pack.examples
-                self.teams = _merged("teams", self.teams, pack.teams)
-                self.models = _merged("kinds of models", self.models, pack.models)
-                self.batch_record = self.batch_record or pack.batch_record
-                self._simulator = self._simulator or pack._simulator  # noqa: SLF001 - of this class
+                self._include(pack)
 
-    def add_models(self, team: Team) -> None:
-        """Register the model objects of a team's agents. Raises ``ToolDeclarationError`` for a name in use."""
-        self.models = _merged("models", self.models, team.configured_models)
+    @staticmethod
+    def models_of(tools: Toolset) -> Models:
+        """The models of a toolset, if it is a pack."""
+        return tools.models if isinstance(tools, Pack) else {}
 
-    def simulator_for(self, team: Team, url: str) -> Simulator | None:
-        """The controls of a team's providers, if they are simulated."""
-        return self._simulator(team, url) if self._simulator else None
+    @property
+    def graph_name(self) -> str | None:
+        """The name under which its graph is served."""
+        return self.graph and self.graph.replace(":", ".")[-64:]
 
-    def default_team(self) -> Team:
-        """The first team. Raises ``CountermandError`` if there is none."""
-        if not self.teams:
-            raise CountermandError("no loaded pack declares a team: give a YAML file with --team")
-        return next(iter(self.teams.values()))
+    def load_graph(self) -> "Pregel[Any, Any, Any, Any]":
+        """Import its graph. Raises ``CountermandError`` if it has none, or if that fails."""
+        if self.graph is None:
+            raise CountermandError("no loaded pack has a graph: name one")
+        graph: Any = import_named(self.graph, "a pack")
+        if not hasattr(graph, "get_subgraphs"):
+            raise ToolDeclarationError(f"a pack names {self.graph!r} as its graph, which is not a compiled graph")
+        return graph
+
+    def simulator_for(self, tools: Collection[str], url: str) -> Simulator | None:
+        """The controls of the providers that these tools use, if they are simulated."""
+        return self._simulator(tools, url) if self._simulator else None
+
+    def _include(self, other: "Pack") -> None:
+        for name, model in other.models.items():
+            if self.models.get(name, model) != model:
+                raise ToolDeclarationError(
+                    f"two different models are named {name!r}: rename one, or load only one pack"
+                )
+        self.models = {**self.models, **other.models}
+        if self.graph is None:
+            self.graph = other.graph
+            self.examples = self.examples or other.examples
+        self.batch_record = self.batch_record or other.batch_record
+        self._simulator = self._simulator or other._simulator  # noqa: SLF001 - of the same class
 
 
 def pack_of(client: Client) -> Pack:
-    """The tools that a client was connected with, and their teams and models."""
+    """The tools that a client was connected with, and their graph and models."""
     return Pack(tools_of(client))
-
-
-def _merged(what: str, first: Mapping[str, T], second: Mapping[str, T]) -> Mapping[str, T]:
-    for name, value in second.items():
-        if first.get(name, value) != value:
-            raise ToolDeclarationError(f"two different {what} are named {name!r}: rename one, or load only one pack")
-    return {**first, **second}
 
 
 # Loads the toolsets and packs that the settings and installed packages name.
@@ -220,45 +236,3 @@ def _load(name: str, source: str) -> Toolset:
             f"and name it as {name.partition(':')[0]}:TOOLS"
         )
     return toolset
-
-
-# Teams by name, or from a custom YAML file; read by the client, since workflows read no files.
-
-
-class TeamInvalid(CountermandError):
-    """The team is unknown, or its file is invalid; the message names the field and the reason."""
-
-
-def load_team(chosen: str | None, tools: Pack) -> Team:
-    """A team by its name, or from a file.
-
-    Args:
-        chosen: The name of a pack's team, or the path of a YAML file with the fields of ``Team``; None for the default.
-        tools: The tools and teams that are loaded.
-
-    Raises:
-        TeamInvalid: The team is unknown or invalid, or uses a tool that is not loaded.
-    """
-    team = tools.default_team() if chosen is None else tools.teams.get(chosen) or _read(Path(chosen), tools.teams)
-    for agent in team.agents:
-        if unknown := set(agent.tools) - set(tools):
-            raise TeamInvalid(
-                f"team {chosen}: {agent.name} has the unknown tool {min(unknown)!r}: use one of "
-                f"{', '.join(sorted(tools))}"
-            )
-    return team
-
-
-def _with_policy(content: JsonValue) -> JsonValue:
-    """Move the policy's fields from the top level of a team's file into its ``policy``."""
-    if not isinstance(content, dict) or "policy" in content:
-        return content
-    policy = {name: value for name, value in content.items() if name in Policy.model_fields}
-    return {name: value for name, value in content.items() if name not in policy} | {"policy": policy}
-
-
-def _read(path: Path, known: Collection[str]) -> Team:
-    if not path.is_file():
-        raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*known, 'a YAML file'])}")
-    with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
-        return Team.model_validate(_with_policy(yaml.safe_load(path.read_text("utf-8"))))

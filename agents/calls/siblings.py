@@ -1,0 +1,207 @@
+"""The order of the calls in one model message.
+
+LangGraph starts all calls of a message at once. Each of them then waits here for those that must come before it::
+
+    ship(after=["charge"]), charge        charge, then ship; ship is refused if charge has failed
+    send_email, book                      book, then the e-mail, which can't be undone; the same refusal
+    edit(parallel=False), edit, look_up   one after the other, in the order of the message
+
+Nothing announces which calls a graph will really make. A middleware may block one, and a hand-written node makes one
+after the other. So a call waits only for a short time for a sibling that has not begun.
+"""
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from langgraph.errors import GraphInterrupt
+
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect
+
+_PATIENCE = 3.0
+"""Seconds that a call waits for a sibling to begin, while no other call of the message runs."""
+
+
+class Status(Enum):
+    """How far a call has got."""
+
+    EXPECTED = auto()
+    WAITING = auto()
+    RUNNING = auto()
+    SUCCEEDED = auto()
+    FAILED = auto()
+    PAUSED = auto()
+
+
+@dataclass(eq=False)
+class Sibling:
+    """One call of the message.
+
+    Attributes:
+        tool: Its declaration; None if its tool is not declared.
+        was_made: Whether an earlier run has made it. If it does not come again, its task has ended.
+        task: LangGraph's id of the task that makes it.
+        interrupt: The error with which it has paused the run.
+    """
+
+    name: str
+    call_id: str | None
+    tool: AnyTool | None
+    status: Status = Status.EXPECTED
+    was_made: bool = False
+    task: str = ""
+    interrupt: BaseException | None = None
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether its tool is declared with an effect."""
+        return self.tool is not None and self.tool.effect is not Effect.READ
+
+    @property
+    def is_pivot(self) -> bool:
+        """Whether its effect comes at once, and can't be undone."""
+        return self.tool is not None and self.tool.effect is Effect.IRREVERSIBLE and not self.tool.outbox
+
+    def names(self, other: "Sibling") -> bool:
+        """Whether its tool declares that it comes after the other one's."""
+        if self.tool is None or other.name == self.name:
+            return False
+        return other.name in {*self.tool.execution.after, self.tool.paid_by}
+
+    def needs(self, other: "Sibling") -> bool:
+        """Whether it may run only if the other one has succeeded."""
+        if self.names(other):
+            return True
+        return self.is_pivot and other.has_effect and not other.is_pivot and not other.names(self)
+
+    def excludes(self, other: "Sibling") -> bool:
+        """Whether the two must not run at the same time."""
+        return any(call.tool is not None and not call.tool.execution.parallel for call in (self, other))
+
+
+class Siblings:
+    """The calls of one message. Their tools report from any thread."""
+
+    def __init__(self, calls: Sequence[Sibling]) -> None:
+        self._calls = calls
+        self._lock = threading.Lock()
+        self._changed = Future[None]()
+
+    def begin(self, name: str, call_id: str | None, task: str) -> Sibling | None:
+        """Note that a tool was called, and return its call; None if the message has no such call."""
+        with self._lock:
+            call = self._find(name, call_id)
+            if call is not None:
+                call.task = task
+                self._set(call, Status.RUNNING)
+            return call
+
+    def end(self, call: Sibling, status: Status, interrupt: BaseException | None = None) -> None:
+        """Note how a call has ended."""
+        with self._lock:
+            call.interrupt = interrupt
+            self._set(call, status)
+
+    async def await_turn(self, call: Sibling, tool: AnyTool, *, is_repeat: bool) -> None:
+        """Wait until a call may be sent to its saga.
+
+        Args:
+            call: The call.
+            tool: Its declaration, which until now was only a guess by its name.
+            is_repeat: Whether the call has been made before the run was paused.
+
+        Raises:
+            PolicyRefused: A call that it needs has failed, or does not come.
+            GraphInterrupt: A call that it needs has paused the run, so that both are made when the run is resumed.
+        """
+        with self._lock:
+            call.tool = tool
+            self._set(call, Status.WAITING)
+            # No record shows the reads that ended before a pause, and LangGraph does not make them again.
+            missing = [other for other in self._expected() if is_repeat and not other.has_effect]
+        while True:
+            with self._lock:
+                awaited = [other for other in self._awaited_by(call) if other not in missing]
+                if not awaited:
+                    self._check_needs(call)
+                    self._set(call, Status.RUNNING)
+                    return
+                changed = asyncio.wrap_future(self._changed)
+            if not (await asyncio.wait([changed], timeout=_PATIENCE))[0]:
+                missing += self._give_up_on(awaited, call)
+
+    def _find(self, name: str, call_id: str | None) -> Sibling | None:
+        namesakes = [call for call in self._calls if call.name == name]
+        if call_id is not None:
+            return next((call for call in namesakes if call.call_id == call_id), None)
+        # A hand-written tool node passes on no ids.
+        for status in (Status.EXPECTED, Status.PAUSED, Status.FAILED):
+            for call in namesakes:
+                if call.status is status:
+                    return call
+        return None
+
+    def _set(self, call: Sibling, status: Status) -> None:
+        call.status = status
+        changed = self._changed
+        self._changed = Future[None]()
+        changed.set_result(None)
+
+    def _expected(self) -> list[Sibling]:
+        return [call for call in self._calls if call.status is Status.EXPECTED]
+
+    def _before(self, call: Sibling) -> list[Sibling]:
+        """The calls that come before one. The order is that of the message, except that each follows what it needs."""
+        ordered: list[Sibling] = []
+        left = [*self._calls]
+        while True:
+            ready = [one for one in left if not any(one.needs(other) for other in left)]
+            # Where tools name each other in a circle, the message decides.
+            following = (ready or left)[0]
+            if following is call:
+                return ordered
+            ordered.append(following)
+            left.remove(following)
+
+    def _awaited_by(self, call: Sibling) -> list[Sibling]:
+        unfinished = {Status.EXPECTED, Status.WAITING, Status.RUNNING}
+        return [
+            other
+            for other in self._before(call)
+            if other.status in unfinished and (call.needs(other) or call.excludes(other))
+        ]
+
+    def _give_up_on(self, awaited: Sequence[Sibling], call: Sibling) -> list[Sibling]:
+        """Return the awaited calls that will not come. Raises ``PolicyRefused`` if the call has to follow one."""
+        with self._lock:
+            if any(other.status is Status.RUNNING for other in self._calls):
+                # They may be waiting for its thread.
+                return []
+            missing = [other for other in awaited if other.status is Status.EXPECTED]
+        for other in missing:
+            if call.names(other) and not other.was_made:
+                raise PolicyRefused("after", f"not run, since it has to follow {other.name}: call that first")
+        return missing
+
+    def _check_needs(self, call: Sibling) -> None:
+        needed = [other for other in self._before(call) if call.needs(other)]
+        for other in needed:
+            if other.status is Status.FAILED:
+                raise PolicyRefused("after", f"not run, since it depends on {other.name}, which has failed")
+        for other in needed:
+            if other.interrupt is not None and other.status is Status.PAUSED:
+                # A task passes on only one error, which must have the question. Two tasks must not ask it twice.
+                raise other.interrupt if other.task == call.task else GraphInterrupt(())
+
+
+@dataclass(frozen=True)
+class Place:
+    """A call's place among its siblings."""
+
+    siblings: Siblings
+    call: Sibling

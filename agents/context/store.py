@@ -1,0 +1,114 @@
+"""Where conversations are kept: in checkpoints, with the context cache in front of them.
+
+A conversation is a thread. Its graph writes the checkpoints of its own state there. After each turn, Countermand adds
+one in a namespace of its own, the ``Context``. That names the graph's checkpoint which the next turn continues from,
+and has what the graph does not: the transcript with the turns that were rolled back, and what the policy remembers.
+The session's workflow holds only a reference to the newest one.
+"""
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
+from langgraph.checkpoint.memory import InMemorySaver
+from temporalio import activity
+
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.cache.values import Context, ContextRef, Undecodable
+from countermand.saga.execution.activities import Phase, Watcher
+from countermand.saga.model.types import JsonObject, StepContext
+
+STEP = "step"
+TEXT = "text"
+"""The kinds of events in a session's feed."""
+
+EXPIRED = "the conversation's state has expired, or was erased: start a new conversation"
+
+_NAMESPACE = "countermand_context"
+_CHANNEL = "context"
+
+
+@dataclass(frozen=True)
+class ConversationStore:
+    """Reads and writes the contexts of conversations.
+
+    Attributes:
+        checkpointer: Keeps them, and the threads of graphs that have no checkpointer of their own.
+        cache: Shared by all workers; without it, each read goes to the checkpointer.
+    """
+
+    checkpointer: BaseCheckpointSaver[Any] = field(default_factory=InMemorySaver)
+    cache: ContextCache | None = None
+
+    async def read(self, ref: ContextRef, tenant: str) -> Context | None:
+        """Return exactly the context that ``ref`` names; None if it has expired, or is another tenant's."""
+        cached = await self.cache.for_tenant(tenant).get(ref) if self.cache else None
+        if activity.in_activity():
+            reads = activity.metric_meter().create_counter("countermand_context_reads", "Contexts read, by source.")
+            reads.add(1, {"source": "database" if cached is None else "cache"})
+        if cached is not None:
+            return cached
+        stored = await asyncio.to_thread(self._load, ref)
+        if stored is None or stored.ref != ref or stored.tenant != tenant:
+            return None
+        await self._cache(stored)
+        return stored
+
+    async def write(self, context: Context) -> ContextRef:
+        """Store a context, and return its reference. Storing it again changes nothing."""
+        await asyncio.to_thread(self._save, context)
+        await self._cache(context)
+        return context.ref
+
+    def _load(self, ref: ContextRef) -> Context | None:
+        at: RunnableConfig = {"configurable": _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)}}
+        try:
+            saved = self.checkpointer.get_tuple(at)
+        except Undecodable:
+            return None
+        return None if saved is None else Context.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
+
+    def _save(self, context: Context) -> None:
+        checkpoint = empty_checkpoint()
+        checkpoint["id"] = _checkpoint_id(context.ref)
+        checkpoint["channel_values"] = {_CHANNEL: context.canonical}
+        checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
+        thread: RunnableConfig = {"configurable": _thread_of(context.ref)}
+        self.checkpointer.put(thread, checkpoint, {"step": context.version}, checkpoint["channel_versions"])
+
+    async def _cache(self, context: Context) -> None:
+        if self.cache is not None:
+            await self.cache.for_tenant(context.tenant).put(context.ref, context)
+
+
+def _thread_of(ref: ContextRef) -> dict[str, str]:
+    return {"thread_id": ref.session, "checkpoint_ns": _NAMESPACE}
+
+
+def _checkpoint_id(ref: ContextRef) -> str:
+    # A session that was reset may write another context with the same version.
+    return f"{ref.version:016}-{ref.digest}"
+
+
+# The events of a session's feed: steps as they run and are undone, and the model's words as they arrive.
+
+
+def step_watcher(feed: Feed) -> Watcher:
+    """Return a watcher that appends each step's phases to its session's feed. It skips calls without a session."""
+
+    async def watch(call: StepContext, phase: Phase) -> None:
+        if call.session is not None:
+            undo = call.key != call.step_key
+            step: JsonObject = {
+                "saga": call.saga_id,
+                "step": call.step_no,
+                "undo": undo,
+                "phase": phase,
+                "agent": call.agent,
+            }
+            await feed.for_tenant(call.principal.tenant).append(call.session, STEP, step)
+
+    return watch

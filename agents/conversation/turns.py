@@ -1,0 +1,342 @@
+"""``SessionTurn``: takes one message from its conversation's context to the next context.
+
+A workflow's history has the input and the result of each child. So the session does not start a turn itself, and sees
+neither its messages nor its answer::
+
+    ChatSession    s        starts SessionTurn with a reference to the context, and gets the next reference
+    SessionTurn    s/m3     reads the context, starts the turn, and writes the context that follows it
+    GraphTurn      s/t3     runs the graph as a saga
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, Self
+
+from langchain_core.messages import AIMessage, AnyMessage
+from temporalio import activity, workflow
+from temporalio.client import WorkflowFailureError
+from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
+
+from countermand.agents.context.attachments import user_message
+from countermand.agents.context.messages import (
+    Notice,
+    as_json,
+    as_notice,
+    drop_oldest_turns,
+    edit_notices,
+    from_json,
+    is_notice,
+)
+from countermand.agents.context.store import EXPIRED, ConversationStore
+from countermand.agents.conversation.state import Edit, Say
+from countermand.agents.turn.ending import Ending
+from countermand.agents.turn.messages import (
+    Relay,
+    ThreadState,
+    TurnInput,
+    TurnResult,
+    describe_settlement,
+    result_of_turn,
+)
+from countermand.agents.turn.relay import start_turn
+from countermand.agents.turn.served import ServedGraph
+from countermand.cache.values import Context, ContextRef
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.requests import if_found, read_start_input
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
+from countermand.saga.model.masking import masked
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand.saga.model.types import Frozen, Principal, SagaOptions
+from countermand.saga.policy.limits import SessionState
+
+_STORE_TIMEOUT = timedelta(seconds=30)
+"""The time limit of one attempt to read or write a context. While the database is down, the conversation waits."""
+
+_RESET_TIMEOUT = timedelta(days=1)
+"""The time limit of one attempt to wait for a workflow that was started before a reset."""
+
+
+class TurnRequest(Frozen):
+    """A message, with the settings of its session and the context that it continues; None for the first message."""
+
+    session: str
+    tenant: str
+    turn: int
+    message: Say
+    context: ContextRef | None
+    graph: ServedGraph
+    model: str
+    options: SagaOptions
+    relay: Relay | None
+
+
+class TurnSummary(Frozen):
+    """What a session learns of a turn.
+
+    Attributes:
+        context: The context that the next turn continues.
+        ending: None if the turn's workflow was terminated.
+        had_effects: Whether its saga has steps that had an effect, or may have had one.
+    """
+
+    context: ContextRef | None
+    ending: Ending | None = None
+    had_effects: bool = True
+
+
+class Settled(Frozen):
+    """The rollbacks that have ended after their turns, and the context to which their notices are added."""
+
+    session: str
+    tenant: str
+    context: ContextRef | None
+    reports: tuple[SagaReport, ...]
+
+
+@workflow.defn(name="SessionTurn")
+class SessionTurn:
+    """Runs one turn of a session. Cancelling it cancels the turn."""
+
+    def __init__(self) -> None:
+        self._has_started_turn = False
+
+    @workflow.run
+    async def run(self, request: TurnRequest) -> TurnSummary:
+        """Run the turn, and store the context that follows it."""
+        answering = asyncio.create_task(self._answer(request))
+        try:
+            await asyncio.shield(answering)
+        except asyncio.CancelledError:
+            await uninterrupted(self._cancel_turn(request))
+            await uninterrupted(answering)  # pyright: ignore[reportArgumentType] - its result is read below
+        return answering.result()
+
+    async def _answer(self, request: TurnRequest) -> TurnSummary:
+        turn: TurnInput = await _in_store("open_turn", [request], TurnInput)
+        result = await self._run_turn(turn, turn_id_of(request.session, request.turn))
+        if result is None:
+            return TurnSummary(context=turn.context)
+        # A conversation whose state is gone must not start over without what its policy remembers.
+        context = turn.context if turn.refusal else await _in_store("keep_turn", [turn, result], ContextRef | None)
+        had_effects = bool(result.saga.steps) and not result.no_effect
+        return TurnSummary(context=context, ending=result.ending, had_effects=had_effects)
+
+    async def _run_turn(self, turn: TurnInput, turn_id: str) -> TurnResult | None:
+        try:
+            handle = await start_turn(turn, turn_id)
+        except WorkflowAlreadyStartedError:
+            # The turn was started before this workflow was reset: it must not run again.
+            self._has_started_turn = True
+            return await after_reset(result_of_turn, turn_id)
+        self._has_started_turn = True
+        try:
+            return await handle
+        except ChildWorkflowError as error:
+            # It was terminated: recovery undoes it, and the conversation continues without it.
+            workflow.logger.warning("turn %s ended without an answer: %s", turn_id, error)
+            return None
+
+    async def _cancel_turn(self, request: TurnRequest) -> None:
+        await workflow.wait_condition(lambda: self._has_started_turn)
+        reason = workflow.cancellation_reason() or "the session was cancelled"
+        await cancel_workflow(turn_id_of(request.session, request.turn), reason)
+
+
+def turn_id_of(session: str, turn: int) -> str:
+    """The id of the workflow whose result is a turn's answer."""
+    return f"{session}/t{turn}"
+
+
+def message_id_of(session: str, turn: int) -> str:
+    """The id of a turn's ``SessionTurn``."""
+    return f"{session}/m{turn}"
+
+
+async def after_reset(waiting: Any, workflow_id: str) -> Any:  # noqa: ANN401 - an activity, and its result
+    """Wait for a child that an earlier run of the calling workflow has started."""
+    return await workflow.execute_activity(
+        waiting,
+        workflow_id,
+        summary="result of the turn before the reset",
+        start_to_close_timeout=_RESET_TIMEOUT,
+        heartbeat_timeout=HEARTBEAT_TIMEOUT,
+    )
+
+
+@activity.defn(name="summary_of_turn")
+async def summary_of_turn(message_id: str) -> TurnSummary | None:
+    """Wait for the result of a ``SessionTurn``; None if it was terminated."""
+    async with heartbeats():
+        try:
+            return await activity.client().get_workflow_handle(message_id, result_type=TurnSummary).result()
+        except WorkflowFailureError:
+            return None
+
+
+async def add_settlements(settled: Settled) -> ContextRef | None:
+    """Add notices of rollbacks to a conversation, from its workflow, and return the new context."""
+    return await _in_store("add_settlements", [settled], ContextRef | None)
+
+
+async def _in_store(name: str, args: list[object], result_type: Any) -> Any:  # noqa: ANN401 - of that type
+    # No history has the arguments of a local activity.
+    return await workflow.execute_local_activity(
+        name, args=args, result_type=result_type, start_to_close_timeout=_STORE_TIMEOUT
+    )
+
+
+# How a context changes: by a turn, by an edit, and by a rollback that ends after its turn.
+
+
+class _Carried(Frozen):
+    """The part of a context that only the next turn reads.
+
+    Attributes:
+        said: How many messages the conversation has had, with those that were dropped.
+        thread: The graph's checkpoint at the end of the last committed turn.
+        seen: What the policy remembers.
+        asked_tools: The tools with an effect that an edit could not undo. A model may repeat such a call with other
+            arguments, so every call of the tool needs an approval.
+    """
+
+    said: int = 0
+    thread: ThreadState = ThreadState()
+    seen: SessionState = SessionState()
+    asked_tools: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class _Conversation:
+    """A context in the form in which it is changed."""
+
+    session: str
+    tenant: str
+    version: int
+    messages: Sequence[AnyMessage]
+    carried: _Carried
+
+    def adding(self, messages: Sequence[AnyMessage], **carried: object) -> Self:
+        """The next version, with more messages and other values to carry."""
+        changed = self.carried.model_copy(update={"said": self.carried.said + len(messages), **carried})
+        kept = drop_oldest_turns([*self.messages, *messages])
+        return replace(self, version=self.version + 1, messages=kept, carried=changed)
+
+    def as_context(self) -> Context:
+        return Context(
+            tenant=self.tenant,
+            session=self.session,
+            version=self.version,
+            messages=as_json(self.messages),
+            state=self.carried.thread.values,
+            carried=self.carried.model_dump(mode="json", exclude={"thread": {"values"}}),
+        )
+
+
+@dataclass(frozen=True)
+class ContextActivities:
+    """The activities that read and write the contexts of conversations."""
+
+    store: ConversationStore
+
+    @activity.defn(name="open_turn")
+    async def open_turn(self, request: TurnRequest) -> TurnInput:
+        """Return the start input of a turn. For an edited message, cut its conversation back first."""
+        message = request.message
+        turn = TurnInput(
+            text=message.text,
+            attachments=message.attachments,
+            model=request.model,
+            graph=request.graph,
+            session=request.session,
+            turn=request.turn,
+            context=request.context,
+            principal=Principal(user=message.by, tenant=request.tenant),
+            confirmed=message.confirmed,
+            relay=request.relay,
+            withdrawn=message.edit.withdrawn if message.edit else None,
+            options=request.options,
+        )
+        text = await _text_of(message)
+        conversation = await self._read(request.session, request.tenant, request.context)
+        context = request.context
+        if conversation is not None and message.edit is not None:
+            conversation = await self._cut_back(conversation, message.edit)
+            context = await self.store.write(conversation.as_context()) if conversation else context
+        if conversation is None:
+            return turn.model_copy(update={"refusal": EXPIRED})
+        if text is None:
+            return turn.model_copy(update={"refusal": "the message is no longer stored: send it again"})
+        carried = conversation.carried
+        continued = {
+            "text": masked(text),
+            "graph": _asking_for(request.graph, carried.asked_tools),
+            "context": context,
+            "said": carried.said,
+            "thread": carried.thread,
+            "session_state": carried.seen,
+        }
+        return turn.model_copy(update=continued)
+
+    @activity.defn(name="keep_turn")
+    async def keep_turn(self, turn: TurnInput, result: TurnResult) -> ContextRef | None:
+        """Add a turn to its conversation, and return the new context."""
+        conversation = await self._read(turn.session or "", turn.principal.tenant, turn.context)
+        if conversation is None:
+            return turn.context
+        # A file that the provider did not accept would make every later turn fail too.
+        said = user_message(turn.text, turn.attachments if result.usage else ())
+        conversation = conversation.adding(
+            [said, *result.conversation], thread=result.thread, seen=result.session_state
+        )
+        return await self.store.write(conversation.as_context())
+
+    @activity.defn(name="add_settlements")
+    async def add_settlements(self, settled: Settled) -> ContextRef | None:
+        """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
+        conversation = await self._read(settled.session, settled.tenant, settled.context)
+        if conversation is None:
+            return settled.context
+        notices = [as_notice(AIMessage(describe_settlement(report)), Notice.SETTLEMENT) for report in settled.reports]
+        return await self.store.write(conversation.adding(notices).as_context())
+
+    async def _read(self, session: str, tenant: str, ref: ContextRef | None) -> _Conversation | None:
+        """The conversation as of a context; an empty one without a context, and None if that is no longer stored."""
+        if ref is None:
+            return _Conversation(session, tenant, 0, (), _Carried())
+        context = await self.store.read(ref, tenant) if ref.session == session else None
+        if context is None:
+            return None
+        carried = _Carried.model_validate(context.carried)
+        thread = carried.thread.model_copy(update={"values": context.state})
+        carried = carried.model_copy(update={"thread": thread})
+        return _Conversation(session, tenant, context.version, from_json(context.messages), carried)
+
+    async def _cut_back(self, now: _Conversation, edit: Edit) -> _Conversation | None:
+        """The conversation before an edited message. It keeps what the policy has learned since."""
+        before = await self._read(now.session, now.tenant, edit.context)
+        if before is None:
+            return None
+        # They may be about the sagas of messages that are kept.
+        settlements = [
+            message
+            for message in now.messages
+            if is_notice(message, Notice.SETTLEMENT) and message not in before.messages
+        ]
+        asked_tools = {*now.carried.asked_tools, *(effect.tool for effect in edit.withdrawn.remains)}
+        return replace(before, version=now.version).adding(
+            edit_notices(edit.withdrawn, settlements), seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools))
+        )
+
+
+async def _text_of(message: Say) -> str | None:
+    if message.stored is None:
+        return message.text
+    return await if_found(read_start_input(activity.client(), message.stored.workflow_id, str))
+
+
+def _asking_for(graph: ServedGraph, tools: Sequence[str]) -> ServedGraph:
+    approvals = graph.policy.approvals | dict.fromkeys(tools, "always")
+    return graph.model_copy(update={"policy": graph.policy.model_copy(update={"approvals": approvals})})

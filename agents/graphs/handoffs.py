@@ -1,0 +1,82 @@
+"""The parts of a graph whose nodes are agents that hand one conversation over to each other.
+
+A handoff is a tool that ends its agent's run, and an edge that then goes to the agent which the tool has named. Unlike
+a ``Command`` to the parent graph, this cuts off no other call of the same message.
+
+Example::
+
+    front = create_agent(model, [handoff("back", ["book_flight"])], name="front")
+    back = create_agent(model, [book_flight], name="back")
+
+    graph = StateGraph(SharedState)
+    for agent in (front, back):
+        graph.add_node(agent)
+        graph.add_conditional_edges(agent.name, next_agent)
+    graph.add_edge(START, "front")
+    desk = sagas.wrap(graph.compile(), reads=["transfer_to_*"])
+"""
+
+from collections.abc import Sequence
+from typing import Annotated, Any, TypedDict, cast
+
+from langchain_core.messages import AnyMessage, BaseMessage, ToolMessage
+from langchain_core.tools import BaseTool, tool
+from langgraph.graph import END, add_messages
+
+from countermand.agents.context.messages import Notice, is_notice
+
+_TRANSFER = "transfer_to_"
+
+HANDOFFS = f"{_TRANSFER}*"
+"""The names of all handoff tools, for ``wrap(reads=...)``."""
+
+
+def _add_or_replace(earlier: Any, update: Any) -> list[AnyMessage]:  # noqa: ANN401 - as for add_messages
+    # An agent returns all its messages, and not the removal of those that its summary covers.
+    match update:
+        case [BaseMessage() as first, *_] if is_notice(first, Notice.SUMMARY):
+            return [*update]
+        case _:
+            return cast("list[AnyMessage]", add_messages(earlier, update))
+
+
+class SharedState(TypedDict):
+    """LangGraph's ``MessagesState`` for a graph of agents: a summary that one of them makes shortens it for all.
+
+    Attributes:
+        messages: The conversation.
+    """
+
+    messages: Annotated[list[AnyMessage], _add_or_replace]
+
+
+def handoff(agent: str, tools: Sequence[str]) -> BaseTool:
+    """Return the tool ``transfer_to_<agent>``, with which a model hands the conversation over.
+
+    Args:
+        agent: The name of the other agent's node.
+        tools: The names of its tools, by which a model chooses between its colleagues.
+    """
+    listed = ", ".join(tools) or "none"
+    description = (
+        f"Hand the conversation over to {agent}, who has these tools: {listed}. The transaction continues. "
+        "Call no other tool in the same message."
+    )
+
+    @tool(f"{_TRANSFER}{agent}", description=description, return_direct=True)
+    def transfer() -> dict[str, str]:
+        return {"agent": agent}
+
+    return transfer
+
+
+def next_agent(state: SharedState) -> str:
+    """The conditional edge after an agent: to the agent that it has handed over to, or else to the end.
+
+    Args:
+        state: The graph's state.
+    """
+    last = state["messages"][-1]
+    if isinstance(last, ToolMessage) and last.status == "success" and (last.name or "").startswith(_TRANSFER):
+        return (last.name or "").removeprefix(_TRANSFER)
+    return END

@@ -1,0 +1,174 @@
+"""``GraphHost``: the graphs that the workers of a process run, and the activity that runs them."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Coroutine
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from temporalio import activity
+from temporalio.client import Client
+from temporalio.exceptions import ApplicationError
+from typing_extensions import override
+
+from countermand.agents.calls.engine import Engine, ToolActivities
+from countermand.agents.context.store import ConversationStore
+from countermand.agents.models.prices import Prices
+from countermand.agents.packs import Pack
+from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
+from countermand.cache.connection import SharedRate
+from countermand.cache.feed import Feed
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.model.errors import CountermandError
+
+if TYPE_CHECKING:
+    from countermand.agents.calls.langgraph_internals import Graph
+    from countermand.agents.calls.transaction import Begin, TransactionOptions
+    from countermand.agents.serving.runner import GraphRunner
+
+T = TypeVar("T")
+
+
+class GraphHost:
+    """Runs the graph of a pack, and the graphs that are added to it.
+
+    Attributes:
+        prices: Replace the list prices of models.
+        model_rate: Limits the calls of models.
+        records_runs: Whether runs are recorded, for ``replay record``.
+    """
+
+    def __init__(self, pack: Pack, conversations: ConversationStore, feed: Feed | None, prices: Prices) -> None:
+        self.prices = prices
+        self.model_rate: SharedRate | None = None
+        self.records_runs = False
+        self._pack = pack
+        self._conversations = conversations
+        self._feed = feed
+        self._added: dict[str, tuple[Graph, Begin | None]] = {}
+        self._workers: _Workers | None = None
+
+    def add(self, name: str, graph: "Graph", begin: "Begin | None" = None) -> None:
+        """Serve a wrapped graph under a name, in place of any other with that name.
+
+        Args:
+            name: The name by which turns refer to it.
+            graph: The graph.
+            begin: Begins its transactions; by default they are those of the plugin's workers.
+        """
+        self._added[name] = (graph, begin)
+
+    @asynccontextmanager
+    async def hosting(self, client: Client) -> AsyncGenerator[None]:
+        """Surround a worker. Runs see the context variables of this block, and all is stopped after the last one."""
+        workers = self._workers or _Workers(client, copy_context())
+        self._workers = workers
+        workers.count += 1
+        try:
+            yield
+        finally:
+            workers.count -= 1
+            if not workers.count:
+                self._workers = None
+                await workers.close()
+
+    @activity.defn(name=RUN_GRAPH)
+    async def run_graph(self, given: RunInput) -> RunOutput:
+        """Run a graph for a turn, until it ends or has to wait."""
+        async with heartbeats():
+            try:
+                runner = await self._runner(given.turn.graph.name, given.turn.graph.lease)
+            except CountermandError as error:
+                raise ApplicationError(str(error), non_retryable=True) from error
+            return await runner.run(given)
+
+    async def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
+        workers = self._workers
+        if workers is None:
+            raise ApplicationError("the worker is stopping")
+        async with workers.loading:
+            if name not in self._added:
+                if name != self._pack.graph_name:
+                    raise CountermandError(f"the worker does not have the graph {name}: load its pack there too")
+                # Importing LangChain's agents takes a second, and clients and most workers never need them.
+                self.add(name, await asyncio.to_thread(self._pack.load_graph))
+            graph, begin = self._added[name]
+            if id(graph) not in workers.runners:
+                workers.runners[id(graph)] = await self._start_runner(workers, graph, begin, lease)
+            return workers.runners[id(graph)]
+
+    async def _start_runner(
+        self, workers: "_Workers", graph: "Graph", begin: "Begin | None", lease: timedelta
+    ) -> "GraphRunner":
+        from countermand.agents.serving.runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
+
+        begin = begin or self._begin_on(workers, lease)
+        return GraphRunner(graph, begin, self._conversations, self._feed, workers.context)
+
+    def _begin_on(self, workers: "_Workers", lease: timedelta) -> "Begin":
+        from countermand.agents.calls.recorder import Recorder  # noqa: PLC0415 - as above
+        from countermand.agents.calls.transaction import Transaction  # noqa: PLC0415
+
+        engine = workers.engine or _WorkerEngine(workers.client, self._pack, workers.context)
+        workers.engine = engine
+        engine.prices = self.prices
+        engine.model_rate = self.model_rate
+        engine.limits_models = self.model_rate is not None
+        engine.checkpoints = self._conversations.checkpointer
+
+        def begin(options: "TransactionOptions") -> Transaction:
+            transaction = Transaction(engine, options, lease=lease, resume_within=lease)
+            if self.records_runs and not options.dry_run:
+                transaction.recorder = Recorder()
+            return transaction
+
+        return begin
+
+
+class _WorkerEngine(Engine):
+    """The engine of workers that belong to no ``Countermand``. It uses their event loop and their client."""
+
+    def __init__(self, client: Client, tools: Pack, context: Context) -> None:
+        super().__init__(asyncio.get_running_loop(), tools, ToolActivities(tools), "countermand")
+        self._client = client
+        self._submitted: set[Future[Any]] = set()
+        self._worker = self.worker_for_calls(client)
+        self._working = asyncio.create_task(self._worker.run(), context=context.copy())
+
+    @override
+    async def client(self) -> Client:
+        return self._client
+
+    @override
+    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+        future = super().submit(work)
+        self._submitted.add(future)
+        future.add_done_callback(self._submitted.discard)
+        return future
+
+    async def close(self) -> None:
+        """Stop its worker, and what the runs that were given up have left behind."""
+        await asyncio.gather(self._worker.shutdown(), self._working)
+        for future in self._submitted.copy():
+            future.cancel()
+
+
+@dataclass
+class _Workers:
+    """What the running workers of a plugin share. ``runners`` has one for each graph, by the graph's ``id``."""
+
+    client: Client
+    context: Context
+    count: int = 0
+    engine: _WorkerEngine | None = None
+    runners: "dict[int, GraphRunner]" = field(default_factory=lambda: {})  # noqa: PIE807 - typed
+    loading: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def close(self) -> None:
+        if self.engine is not None:
+            await self.engine.close()
+        for runner in self.runners.values():
+            runner.close()

@@ -1,0 +1,61 @@
+"""``Output``: what the stream of a served graph shows of its conversation.
+
+A graph's agents are often subgraphs, whose messages reach the outer state only when they end. A turn that is rolled
+back before that must still show them, and its user wants to see their words as they arrive. So a subgraph counts as a
+part of the conversation if it has got the conversation's last message. A subagent with a task of its own has not.
+"""
+
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from langchain_core.messages import AIMessage
+from langgraph.types import Interrupt
+
+_Namespace = tuple[str, ...]
+"""The path of a subgraph; empty for the outermost graph."""
+
+
+@dataclass
+class Output:
+    """Reads the chunks of a stream with ``subgraphs=True``.
+
+    Attributes:
+        values: The outermost graph's last state, with the newest messages of the conversation.
+        interrupts: The interrupts with which the graph has stopped.
+    """
+
+    values: dict[str, Any] = field(default_factory=dict[str, Any])
+    interrupts: list[Interrupt] = field(default_factory=list[Interrupt])
+    _conversing: set[_Namespace] = field(default_factory=lambda: {()})
+    _last_id: str | None = None
+
+    def take(self, namespace: _Namespace, mode: str, chunk: Any) -> str:  # noqa: ANN401 - its form depends on the mode
+        """Note a chunk, and return the words in it that are for the user."""
+        if mode == "values":
+            self._take_state(namespace, chunk)
+        elif mode == "updates" and not namespace:
+            self.interrupts += chunk.get("__interrupt__", ())
+        elif mode == "messages" and namespace in self._conversing:
+            message, metadata = chunk
+            # LangChain marks the calls that its middleware makes for itself, as for a summary.
+            if isinstance(message, AIMessage) and "lc_source" not in metadata:
+                return message.text
+        return ""
+
+    def _take_state(self, namespace: _Namespace, state: Any) -> None:  # noqa: ANN401 - whatever a graph keeps
+        ids = _message_ids(state)
+        if not namespace:
+            self.values.update(state)
+            self._last_id = ids[-1] if ids else None
+            return
+        if self._last_id is not None and self._last_id in ids:
+            self._conversing.add(namespace)
+        if namespace in self._conversing and ids:
+            self.values["messages"] = state["messages"]
+
+
+def _message_ids(state: object) -> list[str | None]:
+    messages = cast("dict[str, object]", state).get("messages") if isinstance(state, dict) else None
+    if not isinstance(messages, list):
+        return []
+    return [getattr(message, "id", None) for message in cast("list[object]", messages)]

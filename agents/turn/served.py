@@ -1,0 +1,43 @@
+"""``ServedGraph``: how conversations and batches refer to the graph that answers them."""
+
+from datetime import timedelta
+from operator import not_
+
+from pydantic import Field
+
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.types import ID_PATTERN, Frozen
+
+
+class ServedGraph(Frozen):
+    """A graph that workers run, with the rules that a saga needs before the graph starts; see ``Countermand.serve``.
+
+    Attributes:
+        name: The graph's name.
+        lease: How long a call whose worker has died waits for another one.
+        task_queue: The task queue of its application. None for the graph of a pack, which every worker has.
+        run_queue: Where its runs are made, if not on the task queue that is named after the graph.
+        policy: The limits and approvals for all its calls.
+        keep_open: How long uncommitted effects wait for the next message. By default they end with their turn.
+        tools: Those of its tools that the workers have to serve.
+        takes_model: Whether a turn can choose its model, because its context is a ``TurnContext``.
+    """
+
+    name: str = Field(pattern=ID_PATTERN)
+    lease: timedelta
+    task_queue: str | None = Field(default=None, exclude_if=not_)
+    run_queue: str | None = Field(default=None, exclude_if=not_)
+    policy: Policy = Field(default_factory=Policy)
+    keep_open: timedelta | None = Field(default=None, exclude_if=not_)
+    tools: tuple[str, ...] = ()
+    takes_model: bool = False
+
+    @property
+    def authority(self) -> object:
+        """What must stay the same for a conversation to continue, so that reusing one can't bypass a policy."""
+        return self.model_dump(exclude={"lease", "tools"})
+
+
+def queue_of_runs(task_queue: str, graph: str) -> str:
+    """The task queue for the runs of a graph. On that of their saga, they could take all the slots of their calls."""
+    return f"{task_queue}-graph-{graph}"
