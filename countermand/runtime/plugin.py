@@ -8,7 +8,6 @@ from typing import Any
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
-from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
@@ -48,7 +47,7 @@ from countermand.saga.recovery.completions import CompletionDelivery, deliver_co
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.telemetry.langsmith import LangSmithTurns
+from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 
@@ -102,7 +101,7 @@ class CountermandPlugin(SimplePlugin):
         audit_writers = [AuditWriter(audit)] if audit else []
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
-        tracers = [LangSmithTurns()] if tracing_is_enabled() else []
+        tracers = langsmith_tracers()
         records = [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention)] if audit else []
         super().__init__(
             "countermand.CountermandPlugin",

@@ -32,7 +32,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins
-from countermand.telemetry.langsmith import LangSmithTurns
+from countermand.telemetry.langsmith import langsmith_tracers
 
 ACTIVITIES = 1000
 """Concurrent activities for a queue. Most only wait for a model, and an undo must not wait behind them."""
@@ -161,7 +161,7 @@ def graph_worker(
         task_queue=task_queue,
         activities=[plugin_of(client).graphs.run_graph],
         plugins=tracing_plugins(),
-        interceptors=[LangSmithTurns()],
+        interceptors=langsmith_tracers(),
         deployment_config=deployment,
         max_concurrent_activities=ACTIVITIES,
         max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,

@@ -6,6 +6,7 @@ from uuid import UUID
 
 from langsmith import RunTree, trace, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from langsmith.run_trees import get_cached_client
+from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity, workflow
 from temporalio.api.common.v1 import Payload
 from temporalio.worker import (
@@ -27,8 +28,13 @@ _PARENT = "langsmith-parent"
 """The activity header that holds the ``dotted_order`` of the turn's LangSmith run, the parent of its traces."""
 
 
+def langsmith_tracers() -> list[Interceptor]:
+    """The interceptor that traces turns, if ``LANGSMITH_TRACING`` is set. Creating it contacts LangSmith."""
+    return [LangSmithTurns()] if tracing_is_enabled() else []
+
+
 class LangSmithTurns(Interceptor):
-    """Traces each turn in LangSmith. ``CountermandPlugin`` adds it if ``LANGSMITH_TRACING`` is set."""
+    """Traces each turn in LangSmith."""
 
     def __init__(self) -> None:
         # Create the client now, because that takes longer than a workflow task may.
