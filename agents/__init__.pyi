@@ -1,7 +1,6 @@
 from countermand.agents.context.messages import Compaction as Compaction
 from countermand.agents.graphs.builtin_tools import plan_script_tool as plan_script_tool
 from countermand.agents.graphs.builtin_tools import run_script as run_script
-from countermand.agents.graphs.builtin_tools import undo_to as undo_to
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware as LedgerSummaryMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice

@@ -8,7 +8,7 @@ result. An effect that is never claimed would stay behind unnoticed, so its saga
 import json
 import threading
 import uuid
-from collections.abc import Collection, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from math import inf
@@ -46,7 +46,6 @@ class Entry(BaseModel):
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
-        undone_by: The identity of the ``undo_to`` that has undone it.
         question: Its last request for approval.
         answers: The answers to its requests. An edit may be followed by another request.
     """
@@ -70,7 +69,6 @@ class Entry(BaseModel):
     superseded: bool = False
     excused: bool = False
     committed_in: str = ""
-    undone_by: str = ""
     question: Question | None = None
     answers: tuple[Answer, ...] = ()
     running: bool = Field(default=False, exclude=True)
@@ -169,7 +167,7 @@ class CallMemo:
         """Restore the memo from the notes that a saga has kept.
 
         Args:
-            progress: The saga's notes, and which of its calls are done or undone.
+            progress: The saga's notes, and which of its calls are done.
             committed_in: The saga's id, if it has committed and its run is replayed. Only successful calls are loaded.
             finishes: The saga's id, if it stopped after its pivot and this transaction completes its run.
         """
@@ -186,7 +184,6 @@ class CallMemo:
         self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
             entry.done |= entry.identity in progress.done
-            entry.undone_by = progress.undone.get(entry.identity, entry.undone_by)
             entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
             if entry.done or not committed_in:
                 self.entries.append(entry)
@@ -342,8 +339,6 @@ class CallMemo:
         with self._lock:
             fingerprint = _fingerprint(args)
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
-            # Only a run that has yet to repeat the ``undo_to`` gets the result of a call that is undone.
-            same = [entry for entry in same if not entry.undone_by or self._has_forgotten_undo(entry)]
             repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
@@ -386,7 +381,7 @@ class CallMemo:
 
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
-        done = (entry for entry in self.entries if entry.done and not (entry.superseded or entry.undone_by))
+        done = (entry for entry in self.entries if entry.done and not entry.superseded)
         return [entry for entry in done if entry.committed_in in {"", self.finishes}]
 
     def refused(self) -> list[Entry]:
@@ -432,7 +427,6 @@ class CallMemo:
                 self.decision.model_copy(),
                 refused,
                 [each.identity for each in self.forgotten()],
-                self.why_misjudged(),
                 self.unfinished.stops,
                 self.unfinished.waiting,
             )
@@ -448,37 +442,10 @@ class CallMemo:
         return skipped[0] if skipped and any(each.pivots for each in (entry, *self.effects())) else None
 
     def why_misjudged(self) -> str:
-        """Return a message if the graph has lost track of an effect or of an undo, and otherwise an empty string."""
-        with self._lock:
-            if forgotten := self.forgotten():
-                return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
-            for entry in self.entries:
-                if entry.undone_by and not self._is_loose(entry) and self._has_forgotten_undo(entry):
-                    return f"the part of the run that undid {entry.tool} failed, or was repeated without undo_to"
-            return ""
-
-    def around(self, undo: Entry) -> tuple[set[str], set[str]]:
-        """Return two sets of call identities: the effects before an ``undo_to`` call, and the calls parallel to it."""
-        with self._lock:
-            known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
-            beside = {each.identity for each in known if each.running or are_parallel(each.position, undo.position)}
-            return {each.identity for each in self.effects() if not self._is_loose(each)} - beside, beside
-
-    def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
-        """Record that the ``undo_to`` call ``undo`` has undone the calls with these identities.
-
-        If the graph knows of no remaining effect, the run starts over: its earlier refusals no longer count.
-        """
-        with self._lock:
-            for entry in self.entries:
-                entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
-            remaining = [entry for entry in self.effects() if entry is not undo and not self._is_loose(entry)]
-            if identities and not remaining:
-                for entry in self.entries:
-                    entry.superseded |= entry.is_refused and not are_parallel(entry.position, undo.position)
-
-    def _has_forgotten_undo(self, undone: Entry) -> bool:
-        return any(entry.identity == undone.undone_by and self._is_loose(entry) for entry in self.entries)
+        """Return a message if the graph has lost track of an effect, and otherwise an empty string."""
+        if forgotten := self.forgotten():
+            return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
+        return ""
 
     def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
         fingerprint = _fingerprint(args)
@@ -518,7 +485,6 @@ def _without_alternative(entries: list[Entry]) -> list[Entry]:
     several refusals only if each of them followed the previous ones.
     """
     successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
-    successes = [entry for entry in successes if not entry.undone_by]
     replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
 

@@ -158,15 +158,15 @@ class RemoteSaga:
                 await self._hand_in(evidence)
         return reply
 
-    async def ask(self, update: str, request: CallRequest | ModelRequest, unsent: Decisions) -> Reply:
-        """Send a request that makes no call in this process, such as ``undo_to``. It may start the saga."""
+    async def admit_model(self, request: ModelRequest, unsent: Decisions) -> Reply:
+        """Wait until the budgets cover another model call, or the saga has ended. This may start the saga."""
         await self._engine.client()
         self.started = True
         await self.hold()
         try:
             async with unsent.sending() as decisions:
                 request = request.model_copy(update={"decisions": decisions})
-                reply = await self._request(lambda driven: driven.ask(update, request))
+                reply = await self._request(lambda driven: driven.admit_model(request))
         except WorkflowFailureError:
             reply = Reply(ended=await self._terminated())
         if reply.ended is not None:

@@ -278,7 +278,7 @@ class StepCall:
             args=args,
             approved=last.decision.type != "reject" if last else None,
             question=last.question.id if last else "",
-            details=details.model_dump(mode="json", exclude_defaults=True),
+            details=details,
         )
         self._returned, self._refused, self._raised = [], [], None
         handoff = Handoff(

@@ -23,7 +23,7 @@ from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.step import Task, agent_in
 from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.calls.unfinished import Agent
-from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, undo_to
+from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware
 from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
@@ -349,7 +349,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
         """Note the undeclared tools in the messages of a run that was interrupted before its first step."""
-        built_in = {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
+        built_in = {tool.name for tool in KeepOpenMiddleware.tools}
         for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
             if not isinstance(message, ToolMessage) or not message.name or message.name in built_in:
                 continue

@@ -69,11 +69,11 @@ class DrivenTransaction:
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
 
-    async def ask(self, update: str, request: CallRequest | ModelRequest) -> Reply:
-        """Send an update and return its reply. Unlike ``call``, cancelling this does not withdraw the request."""
+    async def admit_model(self, request: ModelRequest) -> Reply:
+        """Wait until the budgets cover another model call. Cancelling this does not withdraw the request."""
         request = request.model_copy(update={"client": self.start.client})
         async with self._slots:
-            return await self._reply(update, request, uuid.uuid4().hex)
+            return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
 
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""

@@ -5,7 +5,7 @@ from datetime import timedelta
 from operator import not_
 from typing import Annotated, Any, NoReturn, cast
 
-from pydantic import Field, RootModel, TypeAdapter
+from pydantic import Field, RootModel, TypeAdapter, field_serializer
 from typing_extensions import override
 
 from countermand.saga.audit.entries import Salted
@@ -155,6 +155,34 @@ class Notes(Frozen):
     changes: JsonObject = Field(default={})
 
 
+class CallDetails(Frozen):
+    """The ``details`` of a call.
+
+    Attributes:
+        identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
+        queue: The task queue of the calling process.
+        environment: Digests of the calling process's environment, if other processes must match it.
+        seen: What the client has read since its last call.
+        reason: Why its user has refused the call.
+        ask: A rule of the client's own by which the call needs an approval.
+        agent: The agent that chose the call; by default the transaction's.
+        script_tools: If the call is a plan script, the tools that it may call.
+        shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
+    """
+
+    identity: str
+    tool: DescribedTool
+    queue: str
+    environment: tuple[tuple[str, str], ...] = ()
+    seen: SessionState = SessionState()
+    reason: str = ""
+    ask: str | None = None
+    context: RecordedContext = ()
+    agent: str | None = None
+    script_tools: tuple[DescribedTool, ...] = ()
+    shares_task: bool = False
+
+
 class CallRequest(WithDecisions):
     """A call of a tool.
 
@@ -162,7 +190,6 @@ class CallRequest(WithDecisions):
         id: Unique in the transaction: a request that is sent again gets the first reply, without a second effect.
         approved: The answer of the client's user, if the client has asked. It does not count under ``four_eyes``.
         question: The id of the approval that it answers. A grant counts only for that one.
-        details: ``CallDetails``, without their defaults.
     """
 
     id: str
@@ -170,9 +197,14 @@ class CallRequest(WithDecisions):
     args: JsonObject
     approved: bool | None = None
     question: str = Field(default="", exclude_if=not_)
-    details: JsonObject = Field(default={})
+    details: CallDetails
     notes: Notes = Notes()
     client: ClientNumber = 0
+
+    @field_serializer("details")
+    def _without_defaults(self, details: CallDetails) -> JsonObject:
+        """Each request stays in the history, and most of its details have their defaults."""
+        return details.model_dump(mode="json", exclude_defaults=True)
 
 
 class EndRequest(WithDecisions):
@@ -211,50 +243,6 @@ class Reply(Frozen):
     ended: Ended | None = None
 
 
-class CallDetails(Frozen):
-    """The ``details`` of a call.
-
-    Attributes:
-        identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
-        queue: The task queue of the calling process.
-        environment: Digests of the calling process's environment, if other processes must match it.
-        seen: What the client has read since its last call.
-        reason: Why its user has refused the call.
-        ask: A rule of the client's own by which the call needs an approval.
-        agent: The agent that chose the call; by default the transaction's.
-        script_tools: If the call is a plan script, the tools that it may call.
-        shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
-    """
-
-    identity: str
-    tool: DescribedTool
-    queue: str
-    environment: tuple[tuple[str, str], ...] = ()
-    seen: SessionState = SessionState()
-    reason: str = ""
-    ask: str | None = None
-    context: RecordedContext = ()
-    agent: str | None = None
-    script_tools: tuple[DescribedTool, ...] = ()
-    shares_task: bool = False
-
-
-class UndoDetails(Frozen):
-    """The ``details`` of a request to undo the steps after ``back_to``. Its result names the calls that are ``undone``.
-
-    Attributes:
-        identity: A request with the identity of one that is done gets its result, and undoes nothing.
-        before: The identities of the effects that its caller knows of.
-        beside: The identities of parallel calls, whose callers would not learn of an undo.
-    """
-
-    identity: str
-    back_to: int
-    before: tuple[str, ...]
-    beside: tuple[str, ...]
-    agent: str | None
-
-
 class Pause(WithDecisions):
     """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
 
@@ -271,13 +259,11 @@ class Pause(WithDecisions):
 class Progress(Frozen):
     """What a client needs to continue: its notes, and the identities of the calls that are done.
 
-    ``undone`` maps the identity of each call that an ``undo_to`` has undone to the identity of that request. ``spent``
-    has the prices of the saga's calls that count against limits.
+    ``spent`` has the prices of the saga's calls that count against limits.
     """
 
     notes: JsonObject = Field(default={})
     done: tuple[str, ...] = ()
-    undone: dict[str, str] = Field(default={}, exclude_if=not_)
     spent: tuple[Expense, ...] = Field(default=(), exclude_if=not_)
     principal: Principal = Principal()
     ended: Ended | None = None

@@ -23,7 +23,6 @@ from countermand.saga.driven.messages import (
     Pause,
     Progress,
     Reply,
-    UndoDetails,
     WithDecisions,
 )
 from countermand.saga.driven.model_log import ModelLog
@@ -86,11 +85,9 @@ class ApplicationSaga:
         self._notes: JsonObject = {}
         self._last_notes: dict[str, int] = {}
         self._identities: dict[str, Step] = {}
-        # The results that no step has: of scripts, of simulated and of undone calls, and of ``undo_to``.
+        # The results that no step has: those of scripts and of simulated calls.
         self._results: dict[str, JsonObject] = {}
-        self._undone: dict[str, str] = {}
         self._plans: dict[str, ScriptPlan] = {}
-        self._script_steps: list[range] = []
         self._script_ids: set[str] = set()
         self._half_done: dict[str, ToolRefused] = {}
         self._in_flight: set[str] = set()
@@ -254,14 +251,15 @@ class ApplicationSaga:
         await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 
     async def _answer(self, request: CallRequest) -> Reply:
-        reply = await self._reply_unless_pending(request, str(request.details["identity"]))
-        if question := self._questions.get(str(request.details["identity"])):
+        identity = request.details.identity
+        reply = await self._reply_unless_pending(request, identity)
+        if question := self._questions.get(identity):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
             reply = reply.model_copy(update={"approval": next(pending, None)})
-        if request.details.get("script_tools"):
+        if request.details.script_tools:
             return reply.model_copy(update={"pivoted": self._saga.pivoted})
-        step = self._identities.get(str(request.details["identity"]))
+        step = self._identities.get(identity)
         return (
             reply.model_copy(update={"repeated": True})
             if step and step.repeated and reply.result is not None
@@ -302,7 +300,6 @@ class ApplicationSaga:
         return Progress(
             notes=self._notes,
             done=done,
-            undone=self._undone,
             spent=tuple(self._guard.spending.expenses()),
             principal=self._start.principal,
             ended=ended,
@@ -370,9 +367,7 @@ class ApplicationSaga:
         return next((wait.pending for wait in waits if wait.listening and not wait.hinted), None)
 
     async def _run(self, request: CallRequest) -> JsonObject | None:
-        if "back_to" in request.details:
-            return await self._undo_to(request, UndoDetails.model_validate(request.details))
-        details = CallDetails.model_validate(request.details)
+        details = request.details
         self._learn(details.seen)
         earlier = self._identities.get(details.identity)
         if earlier is not None and earlier.orphaned:
@@ -464,53 +459,15 @@ class ApplicationSaga:
             raise
         finally:
             self._script_ids |= {*self._guard.seen.owned} - owned
-        self._script_steps.append(range(admitted.step.no, len(self._saga.steps)))
         return result.model_dump(mode="json")
-
-    async def _undo_to(self, request: CallRequest, details: UndoDetails) -> JsonObject:
-        async with self._turn_of(details.identity, alone=True):
-            self._check_sender(request)
-            later = {
-                identity: result
-                for identity, step in self._identities.items()
-                if step.no > details.back_to and identity not in self._undone
-                if (result := self._result_of(identity)) is not None
-            }
-            if details.identity in self._results:
-                if later.keys() & details.before:
-                    # Its caller would take these calls for undone.
-                    self._end = self._end or EndRequest(commit=False, reason="undo_to was repeated after other calls")
-                return self._results[details.identity]
-            if later.keys() & details.beside:
-                raise ToolRefused("it would undo a call that was made at the same time: call it alone")
-            for steps in self._script_steps:
-                if details.back_to in steps:
-                    raise ToolRefused(f"a script is undone as a whole: name step {steps.start - 1} or {steps.stop}")
-            self._guard.allow_builtin(request.tool, request.args, self._caller(details.agent))
-            # A client that takes over meanwhile must not take these calls for done.
-            before, self._undone = self._undone, self._undone | dict.fromkeys(later, details.identity)
-            try:
-                await self._saga.undo_to(details.back_to)
-            except ToolRefused:
-                self._undone = before
-                raise
-            self._results |= {**later, details.identity: {"undone": [*later]}}
-            return self._results[details.identity]
-
-    def _check_sender(self, request: CallRequest) -> None:
-        if request.client != self._client:
-            raise ToolRefused("not run, because its worker was lost")
-
-    def _caller(self, agent: str | None) -> Caller:
-        return Caller(agent or self._start.agent)
 
     async def _prepare(self, request: CallRequest, details: CallDetails) -> Call:
         # The client does not know which kinds of ids the calls of its scripts have returned.
         tool = checking_ids(details.tool.as_tool(), request.args, self._script_ids)
-        return await self._guard.prepare(tool, AnyObject(request.args), self._caller(details.agent))
+        return await self._guard.prepare(tool, AnyObject(request.args), Caller(details.agent or self._start.agent))
 
     async def _admit(self, request: CallRequest) -> Admitted:
-        details = CallDetails.model_validate(request.details)
+        details = request.details
         admitted = self._decide(request, details, await self._prepare(request, details), details.ask)
         step = admitted.step
         # Another process may commit, so any can make a queued call.
@@ -521,7 +478,8 @@ class ApplicationSaga:
 
     def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
         """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
-        self._check_sender(request)
+        if request.client != self._client:
+            raise ToolRefused("not run, because its worker was lost")
         rule = self._guard.judge(call)
         is_rejected = request.approved is False or details.identity in self._rejections
         rule = (None if call.repeated else ask) or rule or ("user" if is_rejected else None)

@@ -12,7 +12,7 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import Actor
-from countermand.saga.driven.messages import CallDetails, CallRequest
+from countermand.saga.driven.messages import CallRequest
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.resets import reset_since
@@ -138,10 +138,8 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         if update.name == "countermand.call":
             request = await decode(client.data_converter, update.args, CallRequest)
-            if "tool" in request.details:  # ``undo_to`` has none.
-                details = CallDetails.model_validate(request.details)
-                tools = (each.as_tool() for each in (details.tool, *details.script_tools))
-                described |= {tool.name: tool for tool in tools}
+            tools = (each.as_tool() for each in (request.details.tool, *request.details.script_tools))
+            described |= {tool.name: tool for tool in tools}
     return Toolset(recorded=lambda name: described.get(name) or own.find(name))
 
 

@@ -22,7 +22,7 @@ PUBLIC = {
     """,
     "countermand.agents": """
         BatchRecord ChatModel Compaction Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
-        ServedGraph ThreadState TurnResult plan_script_tool run_script undo_to
+        ServedGraph ThreadState TurnResult plan_script_tool run_script
     """,
     "countermand.cache": """
         Cipher Connection ContextCache Feed

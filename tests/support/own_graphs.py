@@ -55,11 +55,7 @@ class Scripted(BaseChatModel):
             raise LookupError("the model is down")
         words = enumerate(word.split(":") for word in entry.split())
         calls = [
-            {
-                "name": name,
-                "args": {"step_no" if name == "undo_to" else "what": what} if what else {},
-                "id": f"{len(messages)}.{no}",
-            }
+            {"name": name, "args": {"what": what} if what else {}, "id": f"{len(messages)}.{no}"}
             for no, (name, what) in words
         ]
         return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])

@@ -15,7 +15,7 @@ from langgraph.types import Command, RetryPolicy
 from typing_extensions import override
 
 from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable, irreversible, read_only
-from countermand.agents import plan_script_tool, run_script, undo_to
+from countermand.agents import plan_script_tool, run_script
 from countermand.saga.model.toolset import bound
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
@@ -127,7 +127,7 @@ def test_a_script_that_failed_after_its_pivot_is_not_run_again(sagas: Counterman
     assert desk.made == ["mail"]
 
 
-async def test_a_script_has_its_callers_context_and_is_undone_as_a_whole(sagas: Countermand, desk: Desk) -> None:
+async def test_a_script_has_its_callers_context(sagas: Countermand, desk: Desk) -> None:
     tenant = ContextVar("tenant", default="nobody")
 
     @compensable(undo=desk.cancel)
@@ -136,9 +136,7 @@ async def test_a_script_has_its_callers_context_and_is_undone_as_a_whole(sagas: 
 
     with bound(tenant, "acme"), sagas.transaction() as saga:
         plan_script_tool(rent)(script="rent()\nrent()")
-        assert "as a whole" in undo_to.invoke({"step_no": 2})
-        undo_to.invoke({"step_no": 0})
-    assert (desk.made, desk.booked) == (["acme", "acme"], [])
+    assert desk.made == ["acme", "acme"]
     # A process without their code reads the steps by what the history describes.
     assert (await tools_for(await sagas.client(), saga.id)).named("rent").dynamic
 

@@ -146,7 +146,7 @@ class EntryPoints:
         """A new call, as a graph's process sends it."""
         described = tuple(describe(each, each.result.model_json_schema()) for each in script_tools)
         details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue, script_tools=described)
-        return CallRequest(id=details.identity, tool=tool.name, args=args, details=details.model_dump(mode="json"))
+        return CallRequest(id=details.identity, tool=tool.name, args=args, details=details)
 
     async def grant(self, approval_id: str, by: str = "ada") -> None:
         await decide_approval(self.client, approval_id, granted=True, by=by, signer=load_approver(self.settings))
