@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 from abc import ABC, abstractmethod
-from collections import ChainMap
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -21,6 +20,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.calls.caller import Caller, Job
+from countermand.agents.calls.known_tools import HOW_TO_SHARE, KnownTools
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.activity_calls import LateAttempts, LateResult
 from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, STEP_ID, UNAVAILABLE, StepInput
@@ -29,7 +29,6 @@ from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions, StepContext
-from countermand.tools.langchain import catalog
 from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
 from countermand.tools.langchain.saga_tool import Definition
 
@@ -98,6 +97,7 @@ class ToolActivities:
     """The activities of an application's tools. They are dynamic, since tools are declared while the workers run.
 
     Attributes:
+        known: The tools for the calls of other processes.
         handoffs: The calls that wait in this process, by the id of their request.
         used: By saga and name, the very tools that this process has called and may have to undo.
         contexts: By saga and request, the contexts of those calls.
@@ -106,7 +106,7 @@ class ToolActivities:
     """
 
     def __init__(self, given: Toolset) -> None:
-        self._given = given
+        self.known = KnownTools(given)
         self.handoffs: dict[str, Handoff] = {}
         self.used: dict[str, dict[str, AnyTool]] = {}
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
@@ -127,10 +127,11 @@ class ToolActivities:
     def find(self, name: str) -> AnyTool | None:
         """The tool that a step of the running workflow names."""
         if workflow.in_workflow():
-            return self.tools_of(workflow.info().workflow_id).get(name)
-        # Outside a workflow, only a tool's options and models are read.
-        own = self.used.get(activity.info().workflow_id or "", {}) if activity.in_activity() else {}
-        return ChainMap(own, catalog.tools(), *self.used.values()).get(name)
+            return self.tool_for(workflow.info().workflow_id, name)
+        workflow_id = activity.info().workflow_id if activity.in_activity() else None
+        # Outside a workflow, only a tool's options and models are read, so the tool of another saga will do.
+        of_others = (tools[name] for tools in self.used.copy().values() if name in tools)
+        return self.tool_for(workflow_id or "", name) or next(of_others, None)
 
     @activity.defn(dynamic=True)
     async def own(self, given: Sequence[RawValue]) -> object:
@@ -149,13 +150,11 @@ class ToolActivities:
     async def recorded(self, given: Sequence[RawValue]) -> object:
         """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
         name = activity.info().activity_type
-        tools = self.tools_of(activity.info().workflow_id or "").values()
-        owners = [tool for tool in tools if name in {tool.name, tool.undo_name} or name.startswith(f"{tool.name}.")]
-        served = activities_of(owners, attempts=self._attempts)
+        tool = self._tool_of_activity(given)
+        served = activities_of([tool] if tool else [], attempts=self._attempts)
         if name not in served:
             raise ApplicationError(
-                f"this process has no tool for {name}, or several: declare it at the top level of a module that the "
-                "application imports, or pass it to Countermand(...)",
+                f"this process has no tool for {name}, or several: {HOW_TO_SHARE}",
                 type=UNAVAILABLE,
                 # Another process may have it.
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
@@ -169,9 +168,19 @@ class ToolActivities:
         application_loop.set(self.loop)
         captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
 
-    def tools_of(self, workflow_id: str) -> dict[str, AnyTool]:
-        """The tools with which this process can undo the steps of a saga."""
-        return {**catalog.tools(), **self._given, **self.used.get(saga_id_of(workflow_id), {})}
+    def tool_for(self, workflow_id: str, name: str) -> AnyTool | None:
+        """The tool with which this process can undo a saga's steps of this name: at best the one that it has called."""
+        return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.known.find(name)
+
+    def _tool_of_activity(self, given: Sequence[RawValue]) -> AnyTool | None:
+        info = activity.info()
+        workflow_id = info.workflow_id or ""
+        # One undo may serve several tools, so its input names the tool.
+        if name := activity.payload_converter().from_payload(given[0].payload, dict).get("tool"):
+            return self.tool_for(workflow_id, name)
+        # The type of any other activity is its tool's name, perhaps with a suffix such as ``.probe``.
+        without_suffix = info.activity_type.rpartition(".")[0]
+        return self.tool_for(workflow_id, info.activity_type) or self.tool_for(workflow_id, without_suffix)
 
 
 class KeepEvidence(Interceptor):

@@ -13,7 +13,7 @@ from langgraph.prebuilt import ToolNode
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect
-from countermand.tools.langchain import catalog
+from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
 
 
@@ -33,20 +33,20 @@ class GraphTools:
 
     def is_known(self, name: str) -> bool:
         """Whether a name is that of a tool. A structured response, or a tool of the client's, is none."""
-        return name in self._own or name in catalog.names()
+        return name in self._own or namesakes.count(name) > 0
 
     def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether the tool with a name is declared, or is one of Countermand's own."""
         if name in self._own and not in_subgraph:
             return DECLARED in (self._own[name].metadata or {})
-        return name in catalog.names()
+        return namesakes.count(name) > 0
 
     def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
         """The declared tools that a name may stand for."""
         if name in self._own and not in_subgraph:
             tool = self._own[name]
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
-        return catalog.namesakes(name)
+        return namesakes.variants(name)
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
@@ -55,4 +55,4 @@ class GraphTools:
             if not isinstance(tool, SagaTool):
                 return False
             return tool.definition.tool.effect is not Effect.READ or bool(tool.definition.script_tools)
-        return catalog.may_have_effect(name)
+        return namesakes.may_have_effect(name)

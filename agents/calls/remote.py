@@ -33,7 +33,8 @@ from countermand.saga.execution.activity_calls import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.restored import STOPPED, was_held
-from countermand.saga.model.errors import TemporalUnreachable
+from countermand.saga.history.runs import APPLICATION_SAGA
+from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
@@ -50,6 +51,9 @@ T = TypeVar("T")
 
 _CHECK_EVERY, _SILENT_CHECKS = 10.0, 2
 """Seconds between checks that a saga still answers, and how many may fail. Temporal itself would wait forever."""
+
+_SUSPECT_AFTER = 2.0
+"""Seconds after which an earlier saga that does not answer may be on a task queue that has no worker any more."""
 
 _APPROVAL_POLL = 0.5
 _ASK_WITHIN = timedelta(seconds=5)
@@ -240,9 +244,10 @@ class RemoteSaga:
         await self._request(lambda driven: if_found(driven.handle.signal(ApplicationSaga.pause, pause)))
 
     async def resume(self) -> Progress | None:
-        """Take the saga over; None if it does not exist."""
+        """Take the saga over; None if it does not exist. Raises ``CountermandError`` if it is another application's."""
 
         async def take_over(driven: DrivenTransaction) -> Progress | None:
+            await self._check_application(driven)
             progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
             if progress is None and await if_found(driven.handle.result()):
                 return await self._after_revocation(await driven.handle.query(ApplicationSaga.progress))
@@ -316,6 +321,8 @@ class RemoteSaga:
         driven.start = start
         request, silent = asyncio.ensure_future(send(driven)), 0
         try:
+            if not self.started and not (await asyncio.wait([request], timeout=_SUSPECT_AFTER))[0]:
+                await self._check_application(driven)
             while not (await asyncio.wait([request], timeout=_CHECK_EVERY))[0]:
                 try:
                     await driven.status()
@@ -333,6 +340,17 @@ class RemoteSaga:
             ) from error
         finally:
             request.cancel()
+
+    async def _check_application(self, driven: DrivenTransaction) -> None:
+        """Raise ``CountermandError`` if another application has started the saga, since only its workers answer."""
+        saga = await if_found(driven.handle.describe())
+        own_queue = self._engine.task_queue
+        if saga is not None and saga.workflow_type == APPLICATION_SAGA and saga.task_queue != own_queue:
+            raise CountermandError(
+                f"saga {self.id} belongs to the application on the task queue {saga.task_queue!r}, and this one uses "
+                f"{own_queue!r}: if they are the same application, pass what follows '-app-' in the first to "
+                "Countermand(name=...)"
+            )
 
     async def hold(self) -> None:
         """Renew the lease until the saga is paused or ended. A saga that starts its own clients needs none."""

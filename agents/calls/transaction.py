@@ -43,7 +43,7 @@ from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.limits import Carried, SessionState, check_complete
 from countermand.saga.requests import Request
-from countermand.tools.langchain import catalog
+from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import Definition
 
 T = TypeVar("T")
@@ -286,7 +286,7 @@ class Transaction:
             self.prepare(each)
         if self.is_finished:
             raise NoTransaction(tool.name)
-        if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
+        if self._tools.setdefault(tool.name, tool) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
@@ -296,12 +296,13 @@ class Transaction:
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
-        if unknown := policy.ruled_tools - catalog.names():
+        if unknown := policy.ruled_tools - namesakes.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
         if self.apply_options() == ANONYMOUS and definition.needs_principal:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
+        self.engine.activities.known.warn_if_unknown(tool)
 
     def apply_options(self) -> Principal:
         """Fix the principal and policy with which the saga starts, and return the principal.

@@ -18,6 +18,7 @@ from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
 from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.known_tools import HOW_TO_SHARE
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.agents.calls.transaction import Finished, Transaction
@@ -228,10 +229,10 @@ class Fork:
         for step, _ in await _in_effect(await engine.client(), saga.id):
             if step.call.principal != self.principal:
                 raise CountermandError(f"the fork would undo saga {saga.id}, which belongs to another principal")
-            if step.tool not in engine.activities.tools_of(saga.id):
+            if engine.activities.tool_for(saga.id, step.tool) is None:
                 raise CountermandError(
                     f"the fork can't undo {step.tool} of saga {saga.id}, as this process has no tool of that name, or "
-                    "several: declare it at the top level of a module, or pass it to Countermand(...)"
+                    f"several: {HOW_TO_SHARE}"
                 )
 
     async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:

@@ -43,7 +43,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import well_formed
-from countermand.tools.langchain import catalog
+from countermand.tools.langchain import namesakes
 
 
 @dataclass(frozen=True)
@@ -315,6 +315,7 @@ def _question(value: JsonValue) -> tuple[Question, ...]:
 
 
 def _about(name: str, args: JsonObject) -> Question:
-    declared, options = catalog.tools().get(name), {"name": name, "effect": "compensable"}
-    tool = describe(declared) if declared else DescribedTool(options={**options}, functions=("undo",), undo="unknown")
+    declared = namesakes.variants(name)
+    unknown = DescribedTool(options={"name": name, "effect": "compensable"}, functions=("undo",), undo="unknown")
+    tool = describe(declared[0]) if len(declared) == 1 else unknown
     return Question(tool=tool, args=args)

@@ -5,14 +5,13 @@
 
 import asyncio
 import os
-import sys
 import uuid
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast
 
@@ -41,7 +40,7 @@ from countermand.agents.team.definition import ServedGraph, Team
 from countermand.agents.team.packs import Pack
 from countermand.application.block import TransactionBlock
 from countermand.application.engine import ApplicationEngine, Engines, Role
-from countermand.application.names import checked_id, name_after
+from countermand.application.names import checked_id, default_name, task_queue_of
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
@@ -71,10 +70,10 @@ class Countermand:
     Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
-        tools: Toolsets and packs to serve. Tools that are declared when a module is imported need not be listed.
-        name: Processes with the same name share a task queue, and undo the calls of those that have died. By
-            default it is derived from the path of the calling file, and the working folder and variables like
-            ``DATABASE_URL`` must be the same too. Set it wherever that path changes.
+        tools: Toolsets and packs to serve. Tools at the top level of a module need not be listed; see also ``add``.
+        name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
+            it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
+            same working folder, and the same values in variables like ``DATABASE_URL``. Set it in production.
         lease: How long after its process has died a saga is rolled back, unless its run is resumed.
         resume_within: How long an interrupted run keeps its saga open.
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
@@ -99,10 +98,7 @@ class Countermand:
         undo_context: Iterable[ContextVar[Any] | str] = (),
         settings: Settings | None = None,
     ) -> None:
-        # As with ``namedtuple`` or ``TypeVar``, the default comes from the calling module.
-        calling_file = sys._getframe(1).f_globals.get("__file__", ".")  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        self._is_named = name is not None
-        name = name_after(calling_file) if name is None else checked_id("name", name)
+        self._name = None if name is None else checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         if settings is None:
@@ -110,11 +106,34 @@ class Countermand:
         self.settings, self.activities = settings or Settings(), ToolActivities(Toolset(*tools))
         self._given, self.activities.listed = tools, tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
-        self.task_queue = f"{self.settings.task_queue}-app-{name}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self.role = Role()
         self._engine: ApplicationEngine | None = None
+
+    @cached_property
+    def task_queue(self) -> str:
+        """The task queue of its sagas, which ends with the application's name."""
+        # Not in the constructor: no module holds this object until that has returned.
+        return task_queue_of(self._name or default_name(self, self.settings), self.settings)
+
+    def add(self, *tools: Declared | Toolset) -> None:
+        """Let this process undo other processes' calls of tools that no module holds at its top level.
+
+        Call it when each process starts, as in the lifespan that loads the tools of an MCP server. Never add a tool
+        that holds one user's account: it would undo the calls of all users. Plans can't call an added tool.
+
+        Args:
+            tools: Declared tools, or toolsets. After ``close``, they may replace those that were added before.
+
+        Raises:
+            ToolDeclarationError: One is not declared, needs a ``lifespan``, or has the name of another that was given.
+
+        Example::
+
+            sagas.add(book_flight)
+        """
+        self.activities.known.add(Toolset(*tools))
 
     def wrap(
         self,
@@ -487,6 +506,7 @@ class Countermand:
 
         Interrupted runs stay open, and other workers continue the turns of a served graph.
         """
+        self.activities.known.allow_replacements()
         if (engine := self._engine) is not None:
             engine.owners.discard(self)
             if not engine.owners:
@@ -553,9 +573,10 @@ class Countermand:
                     "a test must not use your application's servers: request the fixture 'sagas', or use "
                     "'with countermand.testing.isolated(your_countermand):'"
                 )
-            key, parts = (self.task_queue, self.settings, self.role), (*self._given, *self.interceptors)
+            key = (self.task_queue, self.settings, self.role)
+            parts = (*self._given, *self.activities.known.added.values(), *self.interceptors)
             given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-            start = partial(ApplicationEngine, *given, is_named=self._is_named, role=self.role)
+            start = partial(ApplicationEngine, *given, is_named=self._name is not None, role=self.role)
             engine = self._engine = _engines.acquire(self, key, parts, start)
             # A script that is run again has made its context variables again.
             engine.activities.listed = self.activities.listed

@@ -10,12 +10,14 @@ from langgraph.graph import StateGraph
 from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
+from countermand.agents.calls.known_tools import tools_in
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.packs import import_named
 from countermand.application.client import Countermand
-from countermand.application.names import name_after
+from countermand.application.names import module_at, name_after, task_queue_of
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.toolset import has_lifespan
 
 _PROJECT = Path("langgraph.json")
 
@@ -50,18 +52,34 @@ def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
     name = f"{module}.{attribute}"[-64:]
     if isinstance(graph, Countermand):
         return graph, None, name
+    is_held = not (inspect.isfunction(graph) or isinstance(graph, StateGraph))
     if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
         graph = graph()
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
     if not hasattr(graph, "get_subgraphs"):
         raise CountermandError(f"{module}:{attribute} is not a graph, or a function without arguments that returns one")
-    wrapping, loaded = wrapping_of(graph), vars(sys.modules[module])
-    candidates = [wrapping.application] if wrapping else loaded.values()
+    sagas = _application_of(graph, module)
+    if not is_held:
+        # No module holds this graph, but it is built without arguments, so its tools belong to no request.
+        new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
+        sagas.add(*(tool for tool in new if not has_lifespan(tool)))
+    return sagas, graph, name
+
+
+def _application_of(graph: object, module: str) -> Countermand:
+    """The ``Countermand`` that has wrapped a graph, or else the one in its module, or else a new one."""
+    wrapping = wrapping_of(graph)
+    variables = vars(sys.modules[module])
+    candidates = [wrapping.application] if wrapping else variables.values()
     applications = {candidate for candidate in candidates if isinstance(candidate, Countermand)}
     if len(applications) > 1:
         raise CountermandError(f"{module} has several Countermand objects: wrap the graph with one, by sagas.wrap()")
-    sagas = applications.pop() if applications else Countermand(name=name_after(loaded["__file__"])[-64:])
-    return sagas, graph, name
+    if applications:
+        return applications.pop()
+    sagas = Countermand()
+    # No module holds this object, so it can't find its default name itself.
+    sagas.task_queue = task_queue_of(name_after(Path(variables["__file__"]), sagas.settings), sagas.settings)
+    return sagas
 
 
 def _look_up(chosen: str) -> str:
@@ -108,6 +126,6 @@ def _module_at(file: Path) -> str:
     """Put the root of a file's package on ``sys.path``, and return the file's module name."""
     if not file.is_file():
         raise CountermandError(f"{file} does not exist")
-    root = next(folder for folder in file.parents if not (folder / "__init__.py").exists())
+    root, module = module_at(file)
     sys.path.insert(0, str(root))
-    return ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+    return module

@@ -1,10 +1,26 @@
-"""Derives an application's default name, and validates the ids that its code passes in."""
+"""Derives an application's default name, and validates the ids that its code passes in.
+
+The name must be the same however the application is started, and in whichever folder a release is unpacked. It must
+differ between unrelated applications, which would otherwise share a task queue, idempotency keys and ``once_per``.
+"""
 
 import hashlib
 import re
+import sys
+import sysconfig
+import tomllib
+from contextlib import suppress
 from pathlib import Path
 
+from langgraph.pregel import Pregel
+
+from countermand._files import make_private_folder
+from countermand.agents.graphs.wrap import wrapping_of
 from countermand.saga.model.types import ID_PATTERN
+from countermand.settings import Settings
+from countermand.tools.top_level import holders_of
+
+_LONGEST_ID = 64
 
 
 def checked_id(argument: str, value: str) -> str:
@@ -14,7 +30,97 @@ def checked_id(argument: str, value: str) -> str:
     return value
 
 
-def name_after(file: str) -> str:
-    """Return an application's default name: the stem of its file (a notebook's folder) and a hash of the path."""
-    path = Path(file).resolve()
-    return f"{path.stem}-{hashlib.sha256(bytes(path)).hexdigest()[:8]}"
+def task_queue_of(name: str, settings: Settings) -> str:
+    """Return the task queue of the application with this name."""
+    return f"{settings.task_queue}-app-{name}"
+
+
+def default_name(application: object, settings: Settings) -> str:
+    """Name an application after the module that holds it, or else after the script that runs, or the working folder."""
+    file = _file_that_holds(application) or _main_script()
+    if file is not None and file.is_file():
+        return name_after(file, settings)
+    folder = Path.cwd()
+    return _as_id(_project_around(folder) or f"{folder.name}-{_digest(bytes(folder))}")
+
+
+def name_after(file: Path, settings: Settings) -> str:
+    """Return the default name of the application in a file: its project and its module, as in ``travel.app``."""
+    file = file.resolve()
+    _, module = module_at(file)
+    if project := _project_around(file.parent):
+        return _as_id(f"{project}.{module}")
+    if settings.embedded:
+        # Everything on a machine shares these servers, and many scripts are called app.py.
+        return _as_id(f"{module}-{_script_id(file, settings.state_folder)}")
+    return _as_id(module)
+
+
+def module_at(file: Path) -> tuple[Path, str]:
+    """Return the folder from which a file is imported, and its module's dotted name."""
+    root = next(folder for folder in file.parents if not (folder / "__init__.py").exists())
+    return root, ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+
+
+def _file_that_holds(application: object) -> Path | None:
+    """The file of the first module that has the application in a variable, or a graph that it has wrapped."""
+    for holder in holders_of(type(application), Pregel):
+        wrappers = [wrapping.application for wrapping in map(wrapping_of, holder.values) if wrapping]
+        if holder.file and any(value is application for value in (*holder.values, *wrappers)):
+            return Path(holder.file)
+    return None
+
+
+def _main_script() -> Path | None:
+    """The main program's file, unless that is an installed one such as uvicorn, which runs many applications."""
+    file = vars(sys.modules["__main__"]).get("__file__")
+    if file is None:
+        return None
+    script = Path(file).resolve()
+    is_installed = script.parent.name in {"bin", "Scripts"} or not {"site-packages", "dist-packages"}.isdisjoint(
+        script.parts
+    )
+    return None if is_installed or script.is_relative_to(sysconfig.get_path("stdlib")) else script
+
+
+def _project_around(folder: Path) -> str | None:
+    """The name in the nearest ``pyproject.toml``; None if there is no such file, or it has no name."""
+    files = (each / "pyproject.toml" for each in (folder, *folder.parents))
+    with suppress(OSError, ValueError, StopIteration):
+        match tomllib.loads(next(filter(Path.is_file, files)).read_text("utf-8")):
+            case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
+                return name
+            case _:
+                pass
+    return None
+
+
+def _script_id(file: Path, state_folder: Path) -> str:
+    """Return an id that a script keeps when it is edited, and when it is copied to another folder.
+
+    The state folder remembers the id under the script's path, and under the digest of each version that has run.
+    """
+    version = _digest(file.read_bytes())
+    folder = state_folder / "scripts"
+    make_private_folder(folder)
+    records = [folder / f"path-{_digest(bytes(file))}", folder / f"version-{version}"]
+    # A record is empty while another process writes it, and that process has derived the same id.
+    known = {record: record.read_text("utf-8") for record in records if record.exists()}
+    script_id = next(filter(None, known.values()), version)
+    for record in records:
+        if not known.get(record):
+            record.write_text(script_id, "utf-8")
+    return script_id
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:12]
+
+
+def _as_id(name: str) -> str:
+    """Make a name valid for ``name=``, by which an application can keep it."""
+    valid = re.sub(r"[^A-Za-z0-9._-]", "_", name)
+    if valid == name and len(name) <= _LONGEST_ID:
+        return name
+    suffix = f"-{_digest(name.encode(errors='replace'))}"
+    return valid[: _LONGEST_ID - len(suffix)] + suffix

@@ -39,6 +39,7 @@ from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.requests import StoredData
 from countermand.saga.locks.service import LockService, LocksWorkflow
+from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.planned import PlannedSaga
@@ -51,6 +52,7 @@ from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.telemetry.langsmith import LangSmithTurns
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
+from countermand.tools.top_level import holders_of
 
 if TYPE_CHECKING:
     from countermand.agents.serving.teams import TeamRunner
@@ -207,9 +209,8 @@ def _pass_through(tools: Toolset, runner: WorkflowRunner | None) -> WorkflowRunn
     A second copy of a module breaks ``except``, context variables and counters, and has other tools than the worker.
     """
     if isinstance(runner, SandboxedWorkflowRunner):
-        modules = {
-            name for tool in tools.values() for name in (tool.module, tool.args.__module__, tool.result.__module__)
-        }
+        modules = {model.__module__ for tool in tools.values() for model in (tool.args, tool.result)}
+        modules |= _modules_that_create(tools)
         restrictions = runner.restrictions.with_passthrough_modules(
             # The sandbox imports the main program under another name.
             *("__temporal_main__" if name == "__main__" else name for name in modules),
@@ -233,3 +234,18 @@ def _pass_through(tools: Toolset, runner: WorkflowRunner | None) -> WorkflowRunn
     if runner is None:
         raise ValueError("the worker passed no workflow runner to CountermandPlugin")
     return runner
+
+
+def _modules_that_create(tools: Toolset) -> set[str]:
+    """Return the first module that holds each tool. Later ones import it, and may be workflows to sandbox."""
+    unplaced = {id(tool) for tool in tools.values()}
+    kinds: set[type[Declared | Toolset]] = {Toolset, Tool, *map(type, tools.declared)}
+    modules: set[str] = set()
+    for holder in holders_of(*kinds):
+        held: set[int] = set()
+        for value in holder.values:
+            held.update(map(id, value.values() if isinstance(value, Toolset) else [value.declaration]))
+        if held & unplaced:
+            modules.add(holder.name)
+            unplaced -= held
+    return modules

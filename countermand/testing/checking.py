@@ -37,7 +37,7 @@ _FIXES = {
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
-    "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or list it in Countermand()",
+    "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or pass it to sagas.add()",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
     Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",

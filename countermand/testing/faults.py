@@ -166,7 +166,7 @@ class FaultInjector(ToolInterceptor):
 
     def _write_of(self, step: StepInput) -> Write | None:
         activities, saga_id = self._activities(), step.call.saga_id
-        tool = activities.tools_of(saga_id).get(activity.info().activity_type)
+        tool = activities.tool_for(saga_id, activity.info().activity_type)
         if tool is None or tool.effect is Effect.READ:
             return None
         activities.enter_application()
@@ -233,7 +233,7 @@ class FaultInjector(ToolInterceptor):
         activities = self._activities()
         activities.forget(saga_id)
         own = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
-        self.unknown_elsewhere = [name for name in own if name not in activities.tools_of(saga_id)]
+        self.unknown_elsewhere = [name for name in own if activities.known.find(name) is None]
         if self.unknown_elsewhere:
             self.keep_tools()
 

@@ -25,7 +25,7 @@ _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 """A described tool has neither models nor functions, and ``money`` needs a field of the result's model."""
 
 # Functions are the fields that a tool's repr leaves out.
-_DATA = [field for field in fields(Tool) if field.repr and field.init and field.name not in _OF_MODELS]
+_DATA = [field for field in fields(Tool) if field.repr and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
 UNDECLARED = "undeclared"

@@ -1,6 +1,5 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
-import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -21,14 +20,6 @@ ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 
 _KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
 _FENCE = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
-
-
-def _running_module() -> str:
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    # Code that ``exec`` runs, as pytest-xdist does its workers, is no module that another process would import.
-    return frame.f_globals.get("__name__", "") if frame and "__spec__" in frame.f_globals else ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +46,6 @@ class Tool(Generic[ArgsT, ResultT]):
         owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
-        module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
     """
 
     name: str
@@ -85,7 +75,6 @@ class Tool(Generic[ArgsT, ResultT]):
     owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
     owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
     dynamic: bool = False
-    module: str = field(init=False, default_factory=_running_module, compare=False)
 
     def __post_init__(self) -> None:
         """Reject a secret that would be kept in history, and ``money`` without a field for it."""

@@ -22,7 +22,7 @@ from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.declaration import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
-from countermand.tools.langchain import catalog
+from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context
 from countermand.tools.langchain.json_schema import args_model
 from countermand.tools.langchain.results import results_for
@@ -96,7 +96,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     owners = (declared.options.get("trust", Trust()).owns or {}).values()
     callbacks = [callback for callback in (declared.undo, declared.probe, price, *owners) if callback]
     _check_asks_no_injected(tool, parameters, callbacks)
-    catalog.add(step, code_of(tool), callbacks)
+    namesakes.note(step)
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
     )
@@ -107,7 +107,7 @@ def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = Non
     """Declare a tool over pydantic models. It runs on the worker, where the connections of its toolset are open."""
     schema = tool.args.model_json_schema() | {"title": tool.name}
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
-    catalog.add_typed(tool)
+    namesakes.note(tool)
     declared, parameters = declared or Declaration(tool.effect, {}), StepParameters(frozenset(), frozenset())
     return _wrap(shown, Definition(tool, Results(tool.result), declared, parameters, on_worker=True))
 

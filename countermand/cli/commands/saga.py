@@ -49,7 +49,6 @@ from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflo
 from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
 from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
-from countermand.tools.langchain import catalog
 
 # The commands that find what sagas have left behind: ``recover`` and ``reconcile``.
 
@@ -142,9 +141,10 @@ async def reconcile(
     """
     settings = Settings()
     async with temporal_client() as client:
+        sagas = choose_application(settings.graph)[0] if settings.graph else None
         # The workers of a graph have its undos only on its own queue.
-        queue = (choose_application(settings.graph)[0] if settings.graph else settings).task_queue
-        reconciliation = await compare(client, own_queues(settings), catalog.tools().values() if settings.graph else ())
+        queue = (sagas or settings).task_queue
+        reconciliation = await compare(client, own_queues(settings), sagas.activities.known.all() if sagas else ())
         repairs = None
         if with_repair:
             repairs = await repair(client, reconciliation, task_queue=queue, options=options_of(settings))

@@ -49,7 +49,7 @@ async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas
     team = Team(agents=(Agent(name="clerk", instructions="Lend.", tools=("lend_title",), model=model),))
     plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
 
-    with Countermand(lend_title, settings=sagas.settings) as library:
+    with Countermand(lend_title, name="library", settings=sagas.settings) as library:
         turn, loan = library.chat(team).say("Dune, please"), library.run_plan(plan, idempotency_key="loan")
         assert library.run_plan(plan, idempotency_key="loan") == loan == library.lookup(loan.id)
         assert (turn.text, LENT) == ("Enjoy.", ["Dune", "Emma"])
@@ -99,7 +99,7 @@ async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Counte
             lend_far_away("Dune")
         return {}
 
-    async with Countermand(lend_far_away, settings=sagas.settings) as library:
+    async with Countermand(lend_far_away, name="far-library", settings=sagas.settings) as library:
         graph = library.wrap(chain(lend_first, checkpointer=InMemorySaver()))
 
         async def before_the_next_message() -> str:

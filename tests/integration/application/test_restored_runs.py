@@ -33,7 +33,7 @@ async def test_neither_continues_a_held_saga(temporal_local: Client, tmp_path: P
         interrupt("Shall I?")
         desk.book("hotel")
 
-    with Countermand(settings=settings) as sagas:
+    with Countermand(name="restored", settings=settings) as sagas:
         client, graph = await sagas.client(), sagas.wrap(chain(book_flight, book_hotel, checkpointer=InMemorySaver()))
         await graph.ainvoke(GO, THREAD)
         agent = create_agent(Obedient(script=[]), [desk.book], middleware=[KeepOpenMiddleware()])

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -51,6 +52,12 @@ def by_object(amount: int):
     add(-amount)
     return Receipt()
 
+def startup_tool(change):
+    @compensable(undo=lambda amount: change(amount))
+    def take(amount: int) -> None:
+        change(-amount)
+    return take
+
 sagas = Countermand(lease=timedelta(seconds=int(os.environ.get("LEASE", "2"))))
 
 def main(command, *arguments):
@@ -67,6 +74,14 @@ def main(command, *arguments):
                     raise LookupError
             except SagaRolledBack:
                 pass
+    elif command == "start":
+        take = startup_tool(add)
+        sagas.add(take)
+        if arguments:
+            with sagas.transaction():
+                take(5)
+                os._exit(0)
+        main("idle")
     elif command == "stall":
         @compensable(undo=lambda: add(1))
         def compute():
@@ -94,6 +109,7 @@ class Shop:
         self.folder, self.code = folder, folder / "shop.py"
         self.variables = os.environ | settings_for(client, folder / "state").environment
         self.variables |= {"COUNTERMAND_TOOLS": "shop:sagas", "PYTHONDONTWRITEBYTECODE": "1", "STOCK_DB": "live"}
+        (folder / "pyproject.toml").write_text(f"project.name = '{uuid.uuid4().hex}'")
         self.code.write_text(APP)
         for database in ("live", "staging"):
             (folder / database).write_text("10")
@@ -109,8 +125,8 @@ class Shop:
         ).stdout.strip()
 
     @contextmanager
-    def idle(self, database: str) -> Generator[None]:
-        command, variables = [sys.executable, "shop.py", "idle"], self.variables | {"STOCK_DB": database}
+    def idle(self, database: str, action: str = "idle") -> Generator[None]:
+        command, variables = [sys.executable, "shop.py", action], self.variables | {"STOCK_DB": database}
         pipe = subprocess.PIPE
         with subprocess.Popen(command, cwd=self.folder, env=variables, stdin=pipe, stdout=pipe) as process:
             assert process.stdout is not None
@@ -145,6 +161,17 @@ async def test_only_the_same_environment_undoes_the_calls_of_a_dead_process(shop
     assert shop.stock == (5, 10)
 
     with shop.idle("live"):
+        await until(is_undone)
+
+
+async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_process(shop: Shop) -> None:
+    async def is_undone() -> bool:
+        return shop.stock == (10, 10)
+
+    shop.run("shop.py", "start", "and die")
+    assert shop.stock == (5, 10)
+
+    with shop.idle("live", "start"):
         await until(is_undone)
 
 

@@ -1,0 +1,160 @@
+"""With which tool a process undoes a call that another process has made.
+
+It uses the application's tool of that name: the one that the application was given, or else the only one at the top
+level of the imported modules. Every process that runs the same code has these. A tool that was made for one request is
+neither, so its undo, which may hold that user's account, never gets another user's call.
+"""
+
+import logging
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import cast
+
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset, has_lifespan
+from countermand.tools.langchain import namesakes
+from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.top_level import holders_of
+
+logger = logging.getLogger("countermand")
+
+HOW_TO_SHARE = "declare it at the top level of a module, or pass it to sagas.add(...) when each process starts"
+
+_REUSE_FOR = 1.0
+"""Seconds for which a search of the modules is reused: a list of sagas needs the tool of every step."""
+
+
+@dataclass(frozen=True)
+class _Search:
+    """The tools that a search of the modules has found, when it began, and how often each name was declared by then."""
+
+    began: float
+    counts: dict[str, int]
+    tools: dict[str, AnyTool]
+
+    def is_current_for(self, name: str) -> bool:
+        return time.monotonic() - self.began < _REUSE_FOR and self.counts.get(name) == namesakes.count(name)
+
+
+class KnownTools:
+    """The tools with which an application undoes the calls of its other processes.
+
+    Attributes:
+        added: The tools that it has got from ``add``.
+    """
+
+    def __init__(self, given: Toolset) -> None:
+        self.added: dict[str, AnyTool] = {}
+        self._given = given
+        self._replaceable: set[str] = set()
+        self._search: _Search | None = None
+        self._checked: dict[str, AnyTool] = {}
+        self._warned: set[str] = set()
+
+    def add(self, tools: Toolset) -> None:
+        """Add all of these tools, or raise ``ToolDeclarationError`` and add none."""
+        for name, tool in tools.items():
+            earlier = self._given.get(name) or self.added.get(name)
+            if earlier is tool:
+                continue
+            if earlier is not None and name not in self._replaceable:
+                raise ToolDeclarationError(
+                    f"the application has another tool named {name!r} already: add each tool once, when the process "
+                    "starts. If an undo depends on the user, give it a 'principal' parameter"
+                )
+            if has_lifespan(tool):
+                raise ToolDeclarationError(f"tool {name!r} needs a lifespan: pass its toolset to Countermand(...)")
+        self.added = self.added | {name: tool for name, tool in tools.items() if name not in self._given}
+        self._replaceable -= tools.keys()
+
+    def allow_replacements(self) -> None:
+        """Let each added tool be added once more, as by a server's lifespan that runs again."""
+        self._replaceable = set(self.added)
+
+    def find(self, name: str) -> AnyTool | None:
+        """Return the application's tool with this name; None if it has none, or several."""
+        if tool := self._given.get(name) or self.added.get(name):
+            return tool
+        if not namesakes.count(name):
+            return None
+        search = self._search
+        if search is None or not search.is_current_for(name):
+            search = self._search = _search_modules()
+        return search.tools.get(name)
+
+    def all(self) -> list[AnyTool]:
+        """Return every tool that ``find`` would."""
+        return [*{**_search_modules().tools, **self.added, **self._given}.values()]
+
+    def warn_if_unknown(self, tool: AnyTool) -> None:
+        """Log a warning, once for each name, if another process would need this tool and would not find it."""
+        is_needed = tool.undo or tool.probe or tool.outbox
+        if not is_needed or tool.name in self._warned or self._checked.get(tool.name) is tool:
+            return
+        found = self.find(tool.name)
+        if found is tool:
+            self._checked[tool.name] = tool
+            return
+        self._warned.add(tool.name)
+        if found is None:
+            logger.warning(
+                "if this process dies, no other can undo or finish its calls of %s, because the application has no "
+                "tool of that name, or several: %s",
+                tool.name,
+                HOW_TO_SHARE,
+            )
+        else:
+            logger.warning(
+                "if this process dies, its calls of %s are undone with another tool of the same name: unless both use "
+                "the same account, rename one",
+                tool.name,
+            )
+
+
+def tools_in(graph: Graph) -> dict[str, AnyTool]:
+    """The declared tools in the tool nodes of a graph and its subgraph nodes, unless two have the same name."""
+    return _unambiguous(_tools_of(graph))
+
+
+def _search_modules() -> _Search:
+    began = time.monotonic()
+    counts = {name: namesakes.count(name) for name in namesakes.names()}
+    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, Pregel)))
+    # A script that calls ``uvicorn.run("app:api")`` runs twice, and it is the imported copy that serves.
+    imported = {holder.file for holder in holders if holder.file and not holder.is_main}
+    values = [
+        value for holder in holders if not (holder.is_main and holder.file in imported) for value in holder.values
+    ]
+    return _Search(began, counts, _unambiguous(tool for value in values for tool in _tools_of(value)))
+
+
+def _tools_of(value: object) -> Iterator[AnyTool]:
+    match value:
+        case SagaTool():
+            definition = cast("SagaTool", value).definition
+            yield from (each.tool for each in (definition, *definition.script_tools))
+        case Toolset():
+            yield from value.values()
+        case ToolNode():
+            for tool in value.tools_by_name.values():
+                yield from _tools_of(tool)
+        case Pregel():
+            for node in value.nodes.values():
+                yield from _tools_of(node.bound)
+        case _:
+            pass
+
+
+def _unambiguous(tools: Iterable[AnyTool]) -> dict[str, AnyTool]:
+    by_name: dict[str, AnyTool] = {}
+    ambiguous: set[str] = set()
+    for tool in tools:
+        if by_name.setdefault(tool.name, tool) is not tool:
+            ambiguous.add(tool.name)
+    return {name: tool for name, tool in by_name.items() if name not in ambiguous}

@@ -1,0 +1,69 @@
+"""Which tools this process has declared under a name.
+
+A model's message and a policy's rule have only a tool's name, and a subagent or a hand-written tool node does not show
+its tools. A decorator does not know its application either, so this record belongs to the process. It holds the tools
+weakly, since some are made for one request. Read their options here, but never run them: they may be another user's.
+"""
+
+import threading
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
+
+from temporalio import workflow
+
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect
+
+
+@dataclass
+class _Name:
+    """What was declared under one name. The keys of ``alive`` are each tool's options as text, and its id."""
+
+    declarations: int = 0
+    has_effect: bool = False
+    alive: WeakValueDictionary[tuple[str, int], AnyTool] = field(
+        default_factory=WeakValueDictionary[tuple[str, int], AnyTool]
+    )
+
+
+_names: dict[str, _Name] = {}
+_lock = threading.Lock()
+
+
+def note(tool: AnyTool) -> None:
+    """Note that a tool was declared."""
+    if workflow.unsafe.in_sandbox():
+        # The sandbox runs a workflow's module again. Its tools are copies that nothing calls.
+        return
+    options = f"{tool!r} {tool.args.model_fields!r}"
+    with _lock:
+        name = _names.setdefault(tool.name, _Name())
+        name.declarations += 1
+        name.has_effect |= tool.effect is not Effect.READ
+        name.alive[options, id(tool)] = tool
+
+
+def count(name: str) -> int:
+    """How often a tool was declared with this name so far."""
+    return _names[name].declarations if name in _names else 0
+
+
+def names() -> set[str]:
+    """The names of all tools that were declared so far."""
+    with _lock:
+        return set(_names)
+
+
+def may_have_effect(name: str) -> bool:
+    """Whether any tool that was declared with this name has an effect, or runs scripts."""
+    return name == RUN_PLAN_SCRIPT or (name in _names and _names[name].has_effect)
+
+
+def variants(name: str) -> list[AnyTool]:
+    """The tools with this name that still exist. Those with equal options, as from one factory, count as one."""
+    if name not in _names:
+        return []
+    with _lock:
+        by_options = {options: tool for (options, _), tool in _names[name].alive.items()}
+    return list(by_options.values())
