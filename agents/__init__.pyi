@@ -1,7 +1,6 @@
 from countermand.agents.graphs.builtin_tools import plan_script_tool as plan_script_tool
 from countermand.agents.graphs.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.graphs.builtin_tools import run_script as run_script
-from countermand.agents.graphs.builtin_tools import undo_to as undo_to
 from countermand.agents.graphs.handoffs import SharedState as SharedState
 from countermand.agents.graphs.handoffs import handoff as handoff
 from countermand.agents.graphs.handoffs import next_agent as next_agent

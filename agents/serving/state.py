@@ -8,14 +8,12 @@ from functools import partial
 from typing import Any, TypeAlias, cast, get_args, get_origin, get_type_hints
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage, convert_to_messages
-from langchain_core.tools import BaseTool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.state import CompiledStateGraph
-from langgraph.prebuilt import ToolNode
-from langgraph.pregel import Pregel
 from pydantic_core import to_jsonable_python
 from typing_extensions import is_typeddict
 
+from countermand.agents.calls.known_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.transaction import Begin, TransactionOptions
 from countermand.agents.context.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
@@ -59,31 +57,9 @@ def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection
         lease=lease,
         policy=options.policy or Policy(),
         keep_open=options.keep_open,
-        tools=tuple(sorted({tool.name for tool in tools_in(graph)}.intersection(served))),
+        tools=tuple(sorted(tools_in(graph).keys() & set(served))),
         takes_model=_takes_turn_context(graph),
     )
-
-
-def tools_in(graph: Graph) -> list[BaseTool]:
-    """The tools in the tool nodes of a graph, and of the graphs that are its nodes."""
-    tools: list[BaseTool] = []
-    for node in graph.nodes.values():
-        if isinstance(node.bound, ToolNode):
-            tools += node.bound.tools_by_name.values()
-        elif _is_graph(node.bound):
-            tools += tools_in(cast("Graph", node.bound))
-    return tools
-
-
-def tools_by_agent(graph: Graph) -> dict[str, list[BaseTool]]:
-    """The tools of each node that is a graph with tools. A graph with a tool node of its own is one agent."""
-    if any(isinstance(node.bound, ToolNode) for node in graph.nodes.values()):
-        return {graph.get_name(): tools_in(graph)}
-    return {name: tools_in(cast("Graph", node.bound)) for name, node in graph.nodes.items() if _is_graph(node.bound)}
-
-
-def _is_graph(node: object) -> bool:
-    return isinstance(node, Pregel)
 
 
 def _takes_turn_context(graph: Graph) -> bool:

@@ -13,7 +13,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain import catalog
+from countermand.tools.langchain import namesakes
 
 
 def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
@@ -53,6 +53,7 @@ def _question(value: JsonValue) -> tuple[Question, ...]:
 
 
 def _about(name: str, args: JsonObject) -> Question:
-    declared, options = catalog.tools().get(name), {"name": name, "effect": "compensable"}
-    tool = describe(declared) if declared else DescribedTool(options={**options}, functions=("undo",), undo="unknown")
+    declared = namesakes.variants(name)
+    unknown = DescribedTool(options={"name": name, "effect": "compensable"}, functions=("undo",), undo="unknown")
+    tool = describe(declared[0]) if len(declared) == 1 else unknown
     return Question(tool=tool, args=args)

@@ -259,11 +259,6 @@ class Guard:
         self.remember(call, result)
         return result
 
-    def allow_builtin(self, name: str, args: JsonObject, caller: Caller) -> None:
-        """Record a call that acts on the saga itself, and so is not a step."""
-        verdict = self._add_verdict(name, args, caller, "allowed", "builtin")
-        self.saga.journal.record_verdict(name, verdict.args, rule=verdict.rule, verdict="allowed")
-
     @contextmanager
     def recording_refusal(
         self, tool: AnyTool | str, args: JsonValue, caller: Caller, step_no: int | None = None

@@ -4,10 +4,13 @@ from collections.abc import Collection, Mapping
 from typing import cast
 
 from cyclopts import App
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 from rich.table import Table
 
+from countermand.agents.calls.known_tools import tools_in
+from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import wrapping_of
-from countermand.agents.serving.state import tools_by_agent
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.saga.model.policy import Limit, Limits, Policy
@@ -16,7 +19,6 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.model.usage import Budget, ModelBudgets
 from countermand.saga.model.wording import counted
 from countermand.saga.policy.ownership import unchecked_ids
-from countermand.tools.langchain.saga_tool import SagaTool
 
 agents = App(name="agents")
 
@@ -34,11 +36,8 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     wrapping = wrapping_of(chosen)
     policy = (wrapping and wrapping.options.policy) or Policy()
     budgets = (wrapping and wrapping.options.budgets) or ModelBudgets()
-    by_agent = tools_by_agent(chosen)
-    names = {agent: [tool.name for tool in tools] for agent, tools in by_agent.items()}
-    declared: dict[str, AnyTool] = {}
-    for tools in by_agent.values():
-        declared |= {tool.name: cast("SagaTool", tool).declaration for tool in tools if isinstance(tool, SagaTool)}
+    names = _tools_by_agent(chosen)
+    declared = tools_in(chosen)
     guarantees = {name: guarantee_of(declared[name]) for name in sorted(declared)}
     warnings = [
         *_missing_limits(names, declared, policy.limits),
@@ -65,6 +64,17 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     for warning in warnings:
         stderr().print(f"warning: {warning}", style="yellow", soft_wrap=True)
     return COMMITTED
+
+
+def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
+    """An agent is a graph with a tool node: this one, or one that is its node."""
+    found: dict[str, list[str]] = {}
+    for node_name, node in graph.nodes.items():
+        if isinstance(node.bound, ToolNode):
+            found.setdefault(name or graph.get_name(), []).extend(node.bound.tools_by_name)
+        elif isinstance(node.bound, Pregel):
+            found |= _tools_by_agent(cast("Graph", node.bound), node_name)
+    return found
 
 
 def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: Limits) -> list[str]:
