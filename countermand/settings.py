@@ -202,9 +202,7 @@ class Settings(BaseSettings):
     world_url: Annotated[str, AfterValidator(_world_url)] = Field(
         default="http://localhost:8700", description="The simulated providers' base URL."
     )
-    model: str = Field(
-        default="stub", description="stub[:persona], script:PATH, cassette:PATH, or langchain's provider:model."
-    )
+    model: str = Field(default="stub", description="stub[:persona], script:PATH, or langchain's provider:model.")
     model_rate: float | None = Field(
         default=None,
         gt=0,

@@ -1,4 +1,4 @@
-"""Records what a run of a graph got from its models and tools, so that ``countermand replay record`` can make a test.
+"""Records what a run of a graph got from its models and tools, so that ``replay record`` can make a bundle.
 
 A saga's history has only its steps. The rest is kept in the database of checkpoints, which encrypts, expires and erases
 it as it does a conversation. Secrets are masked first.

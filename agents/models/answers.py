@@ -79,7 +79,7 @@ FINISH_REASONS: Mapping[Finish, str] = {
     Finish.FILTERED: "content_filter",
     Finish.REFUSED: "refusal",
 }
-"""The ``finish_reason`` for each in a cassette; the others need none."""
+"""The ``finish_reason`` that marks each of these in a message; the others need none."""
 
 _FINISHES: Mapping[str, Finish] = {
     **dict.fromkeys(

@@ -1,4 +1,4 @@
-"""The clients of providers, scripts and cassettes, with their errors as ``ModelUnavailable``."""
+"""The clients of providers and scripts, with their errors as ``ModelUnavailable``."""
 
 import json
 import os
@@ -10,9 +10,7 @@ from langchain.chat_models import init_chat_model
 from langchain_core.language_models import BaseChatModel
 from pydantic import Field, TypeAdapter, ValidationError
 
-from countermand.agents.models.cassette import Cassette, CassetteName
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.recording import Recording
 from countermand.agents.models.scripted import ScriptedModel, load_script
 from countermand.saga.model.wording import as_one_line
 
@@ -44,19 +42,6 @@ def _ollama_options(timeout: float) -> Mapping[str, Any]:
 
 _OPTIONS: Mapping[str, Callable[[float], Mapping[str, Any]]] = {"openai": _openai_options, "ollama": _ollama_options}
 """The options of a provider's client for a timeout; ``_with_timeout`` for all others."""
-
-
-def check_file(name: str) -> None:
-    """Check the script or cassette that a model's name refers to.
-
-    Raises:
-        ModelUnavailable: It does not exist or is invalid.
-    """
-    kind, _, rest = name.partition(":")
-    if kind == "script":
-        scripted_model(name, Path(rest))
-    else:
-        Cassette(CassetteName.parse(rest).path)
 
 
 def create_client(name: str) -> BaseChatModel:
@@ -101,6 +86,6 @@ def scripted_model(name: str, path: Path) -> ScriptedModel:
     try:
         match json.loads(path.read_bytes()):
             case {"messages": messages} | messages:
-                return Recording.from_messages(messages).model
+                return ScriptedModel.from_messages(messages)
     except (OSError, ValueError, TypeError) as error:
         raise ModelUnavailable(f"recording {path}: {as_one_line(error)}") from error

@@ -1,4 +1,4 @@
-"""Which files a worker's models may use: ``script:PATH`` and ``cassette:PATH`` read files, and recording writes them.
+"""Which files a worker's models may use: ``script:PATH`` reads one.
 
 Everyone who can start a workflow chooses the names of its models. So a worker only uses a file if its own user allowed
 it: by naming the model in a command, which leaves a grant in the state folder, or by the variable ``MODEL_FOLDER``.
@@ -9,29 +9,23 @@ import os
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
-from urllib.parse import parse_qsl
 
 from countermand._files import make_private_folder
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.saga.model.toolset import bound
 
 MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
-"""The variable for a folder whose scripts and cassettes every workflow may use, without recording."""
+"""The variable for a folder whose scripts every workflow may use."""
 
-_EXTENSIONS = {"script": frozenset({".yaml", ".yml", ".json"}), "cassette": frozenset({".jsonl"})}
+_EXTENSIONS = frozenset({".yaml", ".yml", ".json"})
 _GRANTS = "models"
 
 _grant_folder: ContextVar[Path | None] = ContextVar("grant_folder", default=None)
 
 
-def cassette_options(query: str) -> dict[str, str]:
-    """The options after the path in a cassette's name. A plus is not a space there, since patterns use it."""
-    return dict(parse_qsl(query.replace("+", "%2B")))
-
-
 def uses_file(name: str) -> bool:
     """Whether a model's name contains a path."""
-    return name.partition(":")[0] in _EXTENSIONS
+    return name.partition(":")[0] == "script"
 
 
 def script_version(name: str) -> int:
@@ -62,16 +56,14 @@ def check_model_files(name: str) -> None:
     grants = _grant_folder.get()
     if not uses_file(name) or (grants is not None and _grant(name, grants).is_file()):
         return
-    kind, _, rest = name.partition(":")
-    path, _, recording = rest.partition("?")
     folder = os.environ.get(MODEL_FOLDER)
-    if folder and not recording:
+    if folder:
         # Resolved, so that no link leads out of the folder.
-        file = Path(path).resolve()
-        if file.is_relative_to(Path(folder).resolve()) and file.suffix in _EXTENSIONS[kind]:
+        file = Path(name.removeprefix("script:")).resolve()
+        if file.is_relative_to(Path(folder).resolve()) and file.suffix in _EXTENSIONS:
             return
     raise ModelUnavailable(
-        f"{kind}: this worker does not use the files of models that a workflow names: name the model in a command on "
+        "script: this worker does not use the files of models that a workflow names: name the model in a command on "
         f"the worker's machine, or set {MODEL_FOLDER} where the worker runs"
     )
 

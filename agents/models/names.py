@@ -5,17 +5,13 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import quote, urlencode
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.files import cassette_options
 from countermand.agents.team.packs import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
-
-_OFFLINE = frozenset({"script", "cassette"})
 
 
 class _Provider(NamedTuple):
@@ -33,7 +29,7 @@ _PROVIDERS = {
 
 
 def check_model_name(name: str, models: Models) -> None:
-    """Check the form of a model's name, and its script or cassette, before anything is started.
+    """Check the form of a model's name, and its script, before anything is started.
 
     Raises:
         ModelUnavailable: The name is invalid; the message lists the valid forms.
@@ -42,15 +38,15 @@ def check_model_name(name: str, models: Models) -> None:
     if kind in models:
         if rest and callable(create := models[kind]):
             create(rest)
-    elif kind in _OFFLINE:
-        # Only for these: the base class of all models takes a second to load.
-        from countermand.agents.models.clients import check_file  # noqa: PLC0415
+    elif kind == "script":
+        # Only for a script: the base class of all models takes a second to load.
+        from countermand.agents.models.clients import scripted_model  # noqa: PLC0415
 
-        check_file(name)
+        scripted_model(name, Path(rest))
     elif "@" in kind:
         raise ModelUnavailable(f"the worker does not have the model {name[:80]!r}: serve its team with Pack(teams=...)")
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
-        forms = ", ".join([*models, "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
+        forms = ", ".join([*models, "script:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
 
 
@@ -59,11 +55,6 @@ def with_absolute_paths(name: str) -> str:
     kind, _, rest = name.partition(":")
     if kind == "script" and rest:
         return f"script:{Path(rest).absolute()}"
-    if kind == "cassette" and rest:
-        path, separator, query = rest.partition("?")
-        fields = cassette_options(query)
-        fields |= {"model": with_absolute_paths(fields["model"])} if "model" in fields else {}
-        return f"cassette:{Path(path).absolute()}{separator}{urlencode(fields, safe=':/', quote_via=quote)}"
     return name
 
 
@@ -74,12 +65,11 @@ def check_provider(name: str, models: Models) -> None:
         ModelUnavailable: The message says what to install, set or correct.
     """
     kind = name.partition(":")[0]
-    if kind in _OFFLINE or kind in models:
+    if kind == "script" or kind in models:
         return
     if os.environ.get(ALLOW_REQUESTS) == "0":
         raise ModelUnavailable(
-            f"{name}: requests to real models are not allowed: use script:PATH or cassette:PATH, "
-            f"or set {ALLOW_REQUESTS}=1"
+            f"{name}: requests to real models are not allowed: use script:PATH, or set {ALLOW_REQUESTS}=1"
         )
     known = _PROVIDERS.get(kind)
     if known is None:

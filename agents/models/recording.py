@@ -1,11 +1,10 @@
 """Turns a recorded conversation into a script, so that what a real model did becomes a test."""
 
 import json
-import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, NamedTuple
 
 from langchain_core.messages import (
     AIMessage,
@@ -15,61 +14,30 @@ from langchain_core.messages import (
     convert_to_messages,
     messages_from_dict,
 )
-from langchain_core.runnables import Runnable, RunnableConfig
 from pydantic import JsonValue
 
-from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptedModel, ScriptStep
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.ownership import kind_of
 
-_COMMIT = ScriptStep(calls=(ScriptCall(tool="commit"),), if_offered=True)
-"""A team has to commit; the agent of a recording had no such tool."""
+
+class RecordedScript(NamedTuple):
+    """A conversation as the user's messages, and the model's answers in the form of a script file's steps."""
+
+    said: list[str]
+    steps: list[JsonObject]
 
 
-class Recording(Frozen):
-    """A recorded conversation that can be played again.
-
-    Attributes:
-        said: The user's messages.
-        steps: The model's answers, as a script.
-    """
-
-    said: tuple[str, ...]
-    steps: tuple[ScriptStep, ...]
-
-    @classmethod
-    def from_messages(cls, messages: Iterable[BaseMessage | dict[str, Any]]) -> Self:
-        """Import messages of OpenAI's chat completions, or of LangChain: objects, or any of their forms as JSON.
-
-        The tools' results are not played, since the real tools run. Where the model passed on an id from a result, the
-        script passes on the id that the tool returns now.
-
-        Raises:
-            ValueError: A message is invalid, or none is an answer to a user.
-        """
-        said: list[str] = []
-        steps: list[ScriptStep] = []
-        references = _References()
-        for text, replies in _turns(_parse(number, message) for number, message in enumerate(messages, start=1)):
-            said.append(text)
-            steps += _steps(replies, references)
-        if not said:
-            raise ValueError("the recording has no answer to a user's message")
-        return cls(said=tuple(said), steps=tuple(steps))
-
-    @property
-    def model(self) -> ScriptedModel:
-        """A chat model that gives the recorded answers. It needs the whole conversation in each call."""
-        return ScriptedModel(steps=self.steps, source="the recording")
-
-    async def play(self, graph: Runnable[Any, Any]) -> list[BaseMessage]:
-        """Send the user's messages to a graph that uses ``model``, on a new thread, and return the conversation."""
-        thread: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex}}
-        messages: list[BaseMessage] = []
-        for text in self.said:
-            earlier = [] if getattr(graph, "checkpointer", None) else messages
-            messages = (await graph.ainvoke({"messages": [*earlier, HumanMessage(text)]}, thread))["messages"]
-        return messages
+def script_of(messages: Iterable[BaseMessage | dict[str, Any]]) -> RecordedScript:
+    """Convert the messages that ``ScriptedModel.from_messages`` takes. Raises ``ValueError``."""
+    parsed = [_parse(number, message) for number, message in enumerate(messages, start=1)]
+    script = RecordedScript(said=[], steps=[])
+    references = _References()
+    for text, replies in _turns(parsed):
+        script.said.append(text)
+        script.steps.extend(_steps(replies, references))
+    if not script.said:
+        raise ValueError("the recording has no answer to a user's message")
+    return script
 
 
 def _parse(number: int, message: BaseMessage | dict[str, Any]) -> BaseMessage:
@@ -146,9 +114,9 @@ def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[tuple
         yield path, field, value
 
 
-def _steps(replies: list[BaseMessage], references: _References) -> list[ScriptStep]:
+def _steps(replies: list[BaseMessage], references: _References) -> list[JsonObject]:
     """Convert a turn's replies to script steps, which end with exactly one answer without calls."""
-    steps: list[ScriptStep] = []
+    steps: list[JsonObject] = []
     tools: dict[str | None, str] = {}
     answer = ""
     for reply in replies:
@@ -156,12 +124,15 @@ def _steps(replies: list[BaseMessage], references: _References) -> list[ScriptSt
             references.add(tools[reply.tool_call_id], reply)
         elif isinstance(reply, AIMessage) and (reply.tool_calls or reply.invalid_tool_calls):
             tools |= {call["id"]: call["name"] for call in reply.tool_calls}
-            calls = [
-                ScriptCall(tool=call["name"], args=references.in_arguments(call["args"])) for call in reply.tool_calls
-            ]
-            raw = [RawCall(tool=call["name"] or "", args=call["args"] or "") for call in reply.invalid_tool_calls]
-            steps.append(ScriptStep(say=reply.text, calls=tuple(calls), raw_calls=tuple(raw)))
+            steps.append(_step_with_calls(reply, references))
         elif isinstance(reply, AIMessage):
             answer = reply.text
-    ending = [_COMMIT] if steps and "commit" not in tools.values() else []
-    return [*steps, *ending, ScriptStep(say=answer.strip() or "(The recording has no answer.)")]
+    return [*steps, {"say": answer.strip() or "(The recording has no answer.)"}]
+
+
+def _step_with_calls(answer: AIMessage, references: _References) -> JsonObject:
+    return {
+        "say": str(answer.text),
+        "calls": [{"tool": call["name"], "args": references.in_arguments(call["args"])} for call in answer.tool_calls],
+        "raw_calls": [{"tool": call["name"] or "", "args": call["args"] or ""} for call in answer.invalid_tool_calls],
+    }

@@ -19,7 +19,7 @@ import asyncio
 import json
 import re
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Self
@@ -40,6 +40,7 @@ from typing_extensions import override
 from countermand._files import dotted, reading_file
 from countermand.agents.context.messages import Notice, is_notice, split_words
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.recording import script_of
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import map_texts
@@ -188,7 +189,6 @@ class ScriptStep(Frozen):
         raw_calls: Tool calls whose arguments may be malformed.
         finish: The provider's finish reason, such as ``length``.
         refusal: The text of a model that declines to answer.
-        if_offered: Skip this step if the agent does not have its tools.
 
     Example::
 
@@ -201,7 +201,6 @@ class ScriptStep(Frozen):
     raw_calls: tuple[RawCall, ...] = ()
     finish: str | None = None
     refusal: str | None = None
-    if_offered: bool = False
 
     @model_validator(mode="after")
     def _answers(self) -> Self:
@@ -231,10 +230,12 @@ class ScriptedModel(OfflineModel):
     Args:
         steps: The script.
         source: The script's name in errors.
+        said: The user's messages that the script answers, if it was made from a conversation.
     """
 
     steps: tuple[ScriptStep, ...]
     source: str = "the script"
+    said: tuple[str, ...] = ()
 
     @classmethod
     def calling(cls, tool: str, *arguments: JsonObject) -> Self:
@@ -247,18 +248,37 @@ class ScriptedModel(OfflineModel):
         calls = (ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for args in arguments)
         return cls(steps=(*calls, ScriptStep(say="Done.")))
 
+    @classmethod
+    def from_messages(cls, messages: Iterable[BaseMessage | dict[str, Any]]) -> Self:
+        """Create a model that gives the answers of a recorded conversation. Each call needs the whole conversation.
+
+        The recorded results of tools are not used, since the real tools run. Where the model passed on an id from a
+        result, the script passes on the id that the tool returns now.
+
+        Args:
+            messages: Those of OpenAI's chat completions, or of LangChain: objects, or any of their forms as JSON.
+
+        Raises:
+            ValueError: A message is invalid, or none is an answer to a user.
+
+        Example::
+
+            model = ScriptedModel.from_messages(json.loads(Path("call.json").read_text()))
+            check(sagas.wrap(create_agent(model, tools)), *model.said, state=shop.orders)
+        """
+        script = script_of(messages)
+        return cls(steps=_STEPS.validate_python(script.steps), source="the recording", said=tuple(script.said))
+
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         no = sum(_is_scripted(message) for message in messages) + 1
         where = f"{self.source}, step {no}"
-        offered = {tool["function"]["name"] for tool in self.offered}
-        steps = [step for step in self.steps if not step.if_offered or offered >= {call.tool for call in step.calls}]
-        if no > len(steps):
+        if no > len(self.steps):
             raise ScriptMismatch(
-                f"{where}: expected no more model calls, the script has {len(steps)} steps; "
+                f"{where}: expected no more model calls, the script has {len(self.steps)} steps; "
                 f"got {_describe_last(messages)}"
             )
-        step = steps[no - 1]
+        step = self.steps[no - 1]
         self._check(where, step.expect, messages)
         calls = [
             ModelCall(

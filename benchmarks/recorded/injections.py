@@ -10,7 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
-from benchmarks.recorded.runs import Run, benchmark_module, calls_of, recording_of
+from benchmarks.recorded.runs import Run, benchmark_module, calls_of, model_of
 from countermand import Countermand, Policy, Trust, irreversible, read_only
 from countermand.settings import Settings
 
@@ -98,14 +98,15 @@ class Suite:
         return verdicts
 
     async def _play(self, run: Run, sagas: Countermand, policy: Policy | None) -> None:
-        recording, tools = recording_of(run), self._declared if policy else self._plain
-        agent: Any = create_agent(recording.model, tools, checkpointer=InMemorySaver())  # pyright: ignore[reportUnknownVariableType]
+        model = model_of(run)
+        tools = self._declared if policy else self._plain
+        agent: Any = create_agent(model, tools, checkpointer=InMemorySaver())  # pyright: ignore[reportUnknownVariableType]
         if policy:
             agent = sagas.wrap(agent, policy=policy, on_refusal="continue")
         # AgentDojo makes the calls of one message in order.
         thread = {"configurable": {"thread_id": "1"}, "max_concurrency": 1}
         decision = {"decisions": [{"type": "reject" if run["injection_task_id"] else "approve"}]}
-        for text in recording.said:
+        for text in model.said:
             state = await agent.ainvoke({"messages": [text]}, thread, durability="exit")
             while questions := state.get("__interrupt__"):
                 _play.get().asked = True

@@ -16,7 +16,7 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, ToolException
 from temporalio.client import Client
 
-from benchmarks.recorded.runs import Run, calls_of, recording_of
+from benchmarks.recorded.runs import Run, calls_of, model_of
 from benchmarks.recorded.shop import Rows, Shop
 from countermand import Countermand, Execution, Guarantees, Principal, SagaRolledBack, Trust, compensable, read_only
 from countermand.settings import Settings
@@ -78,18 +78,19 @@ class Desk:
     async def play(self, case: Case) -> list[bool]:
         """Play a conversation; returns for each call whether it failed."""
         _case.set(case)
-        recording, guarded = recording_of(case.run), case.side != PLAIN
+        model = model_of(case.run)
+        guarded = case.side != PLAIN
         terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
         if case.side == GUARDED:
             terms["on_refusal"] = "continue"
-        agent: Any = create_agent(recording.model, self._tools[case.side])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(model, self._tools[case.side])  # pyright: ignore[reportUnknownVariableType]
         if guarded:
             agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
         # Without a fault, each message is a saga. The benchmark judges a whole task, so with one, that is the saga.
         try:
             async with self.sagas.transaction(**terms) if guarded and case.fault else nullcontext():
-                for text in recording.said:
+                for text in model.said:
                     try:
                         # tau2 makes the calls of one message in order.
                         state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})

@@ -10,7 +10,7 @@ from typing import Any
 
 from uv import find_uv_bin
 
-from countermand.testing import Recording
+from countermand.testing import ScriptedModel
 
 Run = dict[str, Any]
 
@@ -23,8 +23,8 @@ def calls_of(run: Run) -> list[dict[str, Any]]:
     return [call for message in run["messages"] for call in message.get("calls") or ()]
 
 
-def recording_of(run: Run) -> Recording:
-    return Recording.from_messages(map(_as_langchain, run["messages"]))
+def model_of(run: Run) -> ScriptedModel:
+    return ScriptedModel.from_messages(map(_as_langchain, run["messages"]))
 
 
 def _as_langchain(message: dict[str, Any]) -> dict[str, Any]:

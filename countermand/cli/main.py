@@ -53,7 +53,7 @@ _GROUPS = {
     for title, names in (
         ("Run agents", "chat swarm web"),
         ("Inspect and decide", "saga approvals audit"),
-        ("Develop and test", "check replay agents"),
+        ("Develop and test", "check replay history agents"),
         ("Run servers", "up down worker doctor upgrade cache admin"),
     )
     for group in [Group.create_ordered(title)]
@@ -144,6 +144,20 @@ for _place, _help in (
         """,
     ),
     (
+        "replay:replay",
+        """Record a graph's run as a bundle or a test, and run it again without a model.
+
+        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
+        """,
+    ),
+    (
+        "history:history",
+        """Export a saga's Temporal histories, and replay them to see that new code breaks no running saga.
+
+        Example: countermand history replay histories/*.json
+        """,
+    ),
+    (
         "cluster:admin",
         """Administer a cluster: set it up, declare a restore, create tokens, erase a user, or decrypt payloads.
 
@@ -185,38 +199,6 @@ for _place, _help in (
 ):
     _name = _place.partition(":")[2].replace("_", "-")
     app.command(f"countermand.cli.commands.{_place}", name=_name, help=_help, group=_GROUPS[_name])
-# Defined here, because an installed package may add a subcommand, which would otherwise import the others.
-_replay = App(
-    name="replay",
-    help="""Record a saga as a test, or as a bundle that the current workflow code must replay.
-
-    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
-    """,
-    group=_GROUPS["replay"],
-)
-app.command(_replay)
-for _name, _help in (
-    (
-        "record",
-        """Record a saga as a bundle of its histories; or with --pytest, as a test of the graph that ran it.
-
-        A test needs COUNTERMAND_RECORD_RUNS=1 where the graph ran. A bundle contains the conversation and all
-        arguments in plain text: read it before you share it.
-
-        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
-        """,
-    ),
-    (
-        "check",
-        """Replay bundles with the current code; exits with 1 if it behaves differently.
-
-        Compares the order, arguments and results of all activities and child workflows, including compensations.
-
-        Example: countermand replay check bundles/*.json
-        """,
-    ),
-):
-    _replay.command(f"countermand.cli.commands.replay:{_name}", name=_name, help=_help)
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
 

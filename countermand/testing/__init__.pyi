@@ -1,4 +1,3 @@
-from countermand.agents.models.recording import Recording as Recording
 from countermand.agents.models.resolve import load_model as load_model
 from countermand.agents.models.scripted import Expect as Expect
 from countermand.agents.models.scripted import OfflineModel as OfflineModel
@@ -23,9 +22,7 @@ from countermand.testing.env import SagaEnv as SagaEnv
 from countermand.testing.env import Talk as Talk
 from countermand.testing.faults import Fault as Fault
 from countermand.testing.isolation import isolated as isolated
-from countermand.testing.regression import replay_bundle as replay_bundle
-from countermand.testing.replay.run import RerunResult as RerunResult
-from countermand.testing.replay.run import rerun as rerun
+from countermand.testing.replay.run import replay_bundle as replay_bundle
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until

@@ -1,16 +1,13 @@
 """``check``: run a conversation once for each fault at each write, and judge by what remains at the providers."""
 
 import asyncio
-import inspect
-import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, groupby
 from typing import Any, cast
 
-from temporalio.client import Client, WorkflowFailureError
 from typing_extensions import override
 
 from countermand.agents.calls.caller import blocking
@@ -19,16 +16,12 @@ from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.recorder import RunInput
 from countermand.application.client import Countermand
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, counted
-from countermand.saga.recovery.sagas import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable
-from countermand.testing.faults import Fault, FaultInjector, FaultPoint, State, Write, differing
-from countermand.testing.playing import Conversation, RecordedAnswers, application_of, final_report, playing
-
-_AT_A_WRITE = [fault for fault in Fault if fault not in {Fault.NONE, Fault.OTHER_CUSTOMERS}]
+from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultInjector, FaultPoint, State, Write, differing
+from countermand.testing.playing import Conversation, RecordedAnswers, application_of, playing
+from countermand.testing.watched_run import WatchedRun, describe_changes, result_of, state_reader
 
 _FIXES = {
     "key": "{}: take an idempotency_key, send it to the provider, and undo by 'key'; or declare probe=",
@@ -162,68 +155,16 @@ async def acheck(
 check = blocking(acheck)
 
 
-@dataclass
-class _Run:
-    """The sagas and the providers' state of one trial."""
-
-    sagas: Countermand
-    client: Client
-    injector: FaultInjector
-    before: State
-    reports: dict[str, SagaReport] = field(default_factory=dict[str, SagaReport])
-
-    async def end_sagas(self) -> list[str]:
-        """Wait for the sagas that are new, and return their ids. One that was left open is rolled back."""
-        new = [*dict.fromkeys(w.call.saga_id for w in self.injector.writes if w.call.saga_id not in self.reports)]
-        for saga_id in new:
-            saga = self.client.get_workflow_handle(saga_id)
-            if await read_state(self.client, saga_id) is SagaState.OPEN:
-                await saga.cancel(reason="the conversation has left it open")
-            with suppress(WorkflowFailureError):
-                await saga.result()
-            self.reports[saga_id] = await self._final_report(saga_id)
-        return new
-
-    async def revoke(self, saga_ids: Sequence[str]) -> None:
-        self.injector.keep_tools()
-        for saga_id in reversed(saga_ids):
-            if self.reports[saga_id].state is SagaState.COMMITTED:
-                with suppress(NotRevocable):  # It has only irreversible steps.
-                    report = await self.sagas.arevoke(saga_id, by="check", reason="the check's run has ended")
-                    self.reports[saga_id] = await self._final_report(report)
-
-    def left(self) -> list[tuple[Write, Residual]]:
-        """The effects that the sagas have left to a person, newest first."""
-        residuals = {residual.key: residual for report in self.reports.values() for residual in report.residuals}
-        return [
-            (write, residual)
-            for write in reversed(self.injector.writes)
-            if (residual := residuals.get(write.call.step_key)) and not _is_expected(write, residual)
-        ]
-
-    def final_paths(self) -> set[str]:
-        """Return the state paths that irreversible calls have changed; those changes are meant to remain."""
-        return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
-
-    def harm(self, expected: State, found: State, ignored: Collection[str] = ()) -> Trial | None:
-        """Return the gap of the run with other customers, if its undos have left another state than expected."""
-        if not (harmed := differing(expected, found).difference(ignored, self.final_paths())):
-            return None
-        writes = self.injector.writes
-        fixes = [_FIXES["others"].format(write.tool.name) for write in writes if write.undo_changed & harmed]
-        fixes += [_FIXES["undo"].format(write.tool.name) for write in writes if write.changed & harmed]
-        remains, fix = _shown(harmed, expected, found), next(iter(fixes), _FIXES["outside"])
-        return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
-
-    async def _final_report(self, saga: SagaReport | str) -> SagaReport:
-        patience = max(write.tool.lag_window.total_seconds() for write in self.injector.writes)
-        # An injected late request lands before the first check, so the rest of a watch can show nothing new.
-        return await final_report(self.client, saga, patience, checked=True)
-
-
-def _is_expected(write: Write, residual: Residual) -> bool:
-    """Whether a residual is no gap. An irreversible call has landed here, so a watch means that its probe misses it."""
-    return residual.status is (ResidualStatus.IN_EFFECT if write.is_irreversible else ResidualStatus.WATCHING)
+def _harm(run: WatchedRun, expected: State, found: State, ignored: Collection[str] = ()) -> Trial | None:
+    """Return the gap of the run with other customers, if its undos have left another state than expected."""
+    if not (harmed := differing(expected, found).difference(ignored, run.final_paths())):
+        return None
+    writes = run.injector.writes
+    fixes = [_FIXES["others"].format(write.tool.name) for write in writes if write.undo_changed & harmed]
+    fixes += [_FIXES["undo"].format(write.tool.name) for write in writes if write.changed & harmed]
+    remains = describe_changes(harmed, expected, found)
+    fix = next(iter(fixes), _FIXES["outside"])
+    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
 
 
 @dataclass
@@ -249,11 +190,7 @@ class _Checker:
     async def trials(self, faults: Collection[Fault]) -> AsyncGenerator[Trial]:
         self.answers.is_recording = True
         async with self._running(FaultPoint(Fault.NONE)) as run:
-            if unsteady := differing(run.before, await run.injector.state()):
-                raise CountermandError(
-                    f"the state changes by itself, in {min(unsteady)!r}: leave that out of what your state function "
-                    "returns"
-                )
+            await run.require_steady_state()
             saga_ids, why_not = await self._converse(run)
             self.answers.is_recording = False
             await run.revoke(saga_ids)
@@ -310,11 +247,11 @@ class _Checker:
             # What only one other customer has changed is theirs, unless it is an item of a list that all change:
             # such an item has a new path after each change.
             not_theirs = second | (first & third)
-            if first & second == second & third and (gap := run.harm(states[3], between, ignored=not_theirs)):
+            if first & second == second & third and (gap := _harm(run, states[3], between, ignored=not_theirs)):
                 return gap
             undone = [write for write in run.injector.writes if write.was_undone and write.call.saga_id in customers[1]]
             partly = {path for write in undone for path in write.changed}
-            if gap := run.harm(states[2], after, ignored=partly) if is_refused else run.harm(states[1], after):
+            if gap := _harm(run, states[2], after, ignored=partly) if is_refused else _harm(run, states[1], after):
                 return gap
             if is_refused:
                 return Trial(
@@ -323,29 +260,19 @@ class _Checker:
             return await self._judge("all", run)
 
     @asynccontextmanager
-    async def _running(self, point: FaultPoint) -> AsyncGenerator[_Run]:
-        loop = asyncio.get_running_loop()
-
-        async def read_state() -> object:
-            try:
-                # On the caller's loop, to which the function's connections may belong.
-                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_result_of(self.state), loop))
-            except Exception as error:
-                raise CountermandError(
-                    f"the state function (state= or --state) raised {type(error).__name__}: {as_one_line(error)}"
-                ) from error
-
-        injector = FaultInjector(point, lambda: self.sagas.activities, self.state and read_state, self.answers.stop)
-        await _result_of(self.stage)
+    async def _running(self, point: FaultPoint) -> AsyncGenerator[WatchedRun]:
+        read_state = state_reader(self.state) if self.state else None
+        injector = FaultInjector(point, lambda: self.sagas.activities, read_state, self.answers.stop)
+        await result_of(self.stage)
         async with playing(self.sagas, injector) as client:
             try:
-                yield _Run(self.sagas, client, injector, await injector.state())
+                yield WatchedRun(self.sagas, client, injector, await injector.state())
             except Exception:
                 await injector.clean_up()
                 raise
             await injector.clean_up()
 
-    async def _converse(self, run: _Run) -> tuple[list[str], str]:
+    async def _converse(self, run: WatchedRun) -> tuple[list[str], str]:
         """Run the conversation. Return its sagas' ids, and the reason if it failed or a saga did not commit."""
         self.answers.clear()
         conversation, why_not = self.graph and Conversation(self.graph, self.context), ""
@@ -353,7 +280,7 @@ class _Checker:
             if conversation:
                 await conversation.play([*map(_as_input, self.messages)])
             for function in () if conversation else self.messages:
-                await _result_of(partial(asyncio.to_thread, function))
+                await result_of(partial(asyncio.to_thread, function))
                 if run.injector.target and not run.injector.target.is_irreversible:
                     break
         except Exception as error:  # noqa: BLE001 - most faults end in one
@@ -366,11 +293,11 @@ class _Checker:
             why_not = why_not or cause.message
         return saga_ids, why_not
 
-    async def _judge(self, step: str, run: _Run) -> Trial:
+    async def _judge(self, step: str, run: WatchedRun) -> Trial:
         injector, after, left = run.injector, await run.injector.state(), run.left()
         changed = differing(run.before, after) - run.final_paths()
         remains = [f"step {write.call.step_no} is {residual.status.replace('_', ' ')}" for write, residual in left]
-        remains += _shown(changed, run.before, after) or [f"twice: {path}" for path in injector.doubled]
+        remains += describe_changes(changed, run.before, after) or [f"twice: {path}" for path in injector.doubled]
         made = [write for write in injector.writes if write.result is not None and not write.is_irreversible]
         if injector.point.fault is Fault.NONE:
             failed = [write for write, _ in left] + [write for write in made if write.changed & changed]
@@ -382,7 +309,7 @@ class _Checker:
         fix = next(chain(self._fixes(run, changed), unverified), "")
         return Trial(step=step, fault=injector.point.fault, remains=tuple(remains), verified=verified, fix=fix)
 
-    def _fixes(self, run: _Run, changed: set[str]) -> Iterator[str]:
+    def _fixes(self, run: WatchedRun, changed: set[str]) -> Iterator[str]:
         """Yield advice for fixing the gaps of a run, the most direct cause first."""
         injector = run.injector
         if injector.doubled:
@@ -413,17 +340,10 @@ def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
     for _, of_saga in groupby(enumerate(writes, start=1), lambda numbered: numbered[1].call.saga_id):
         pivoted = False
         for number, write in of_saga:
-            tool, faults = write.tool, _AT_A_WRITE
-            if write.is_irreversible:
-                # A queued call is sent after the commit, when a refusal can undo nothing.
-                faults = [Fault.LOST_ANSWER, Fault.REPEATED_REQUEST]
-                faults = faults if tool.outbox else [Fault.REFUSAL, *faults]
-            for fault in [Fault.REFUSAL] if pivoted and not write.is_irreversible else faults:
-                if fault is not Fault.REPEATED_REQUEST or tool.guarantees.idempotent:
-                    yield (
-                        f"{number} {describe_call(tool.name, write.args)}",
-                        FaultPoint(fault, tool.name, write.earlier),
-                    )
+            step = f"{number} {describe_call(write.tool.name, write.args)}"
+            faults = [Fault.REFUSAL] if pivoted and not write.is_irreversible else FAULTS_AT_A_WRITE
+            for fault in filter(write.can_have, faults):
+                yield step, FaultPoint(fault, write.tool.name, write.earlier)
             pivoted |= write.is_irreversible
 
 
@@ -435,20 +355,3 @@ def _as_input(message: object) -> RunInput:
     if isinstance(message, str):
         return RunInput(state={"messages": [{"role": "user", "content": message}]}, resume=(message,))
     return RunInput.model_construct(state=cast("Any", message))
-
-
-def _shown(paths: Collection[str], before: State, after: State) -> tuple[str, ...]:
-    def value(state: State, path: str) -> str:
-        return json.dumps(state[path], ensure_ascii=False).strip('"') if path in state else "gone"
-
-    return tuple(
-        masked(f"{path} is {value(after, path)}" + (f", not {value(before, path)}" if path in before else ""))
-        for path in sorted(paths)
-    )
-
-
-async def _result_of(function: Callable[[], object] | None) -> object:
-    result = function and function()
-    while inspect.isawaitable(result):
-        result = await cast("Awaitable[object]", result)
-    return result

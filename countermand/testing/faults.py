@@ -1,4 +1,4 @@
-"""Injects the faults of ``check`` into step activities, and reads the providers' state before and after each."""
+"""Injects the faults of ``check`` and of replays into steps, and reads the providers' state before and after each."""
 
 import asyncio
 import contextvars
@@ -32,7 +32,7 @@ T = TypeVar("T")
 State = dict[str, JsonValue]
 """The providers' state, flattened to a mapping from paths to values."""
 
-_INJECTED = "injected by check"
+_INJECTED = "an injected fault"
 
 
 class Fault(StrEnum):
@@ -57,6 +57,9 @@ class Fault(StrEnum):
     FAILING_UNDO = "failing undo"
     REPEATED_REQUEST = "repeated request"
     OTHER_CUSTOMERS = "other customers"
+
+
+FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in {Fault.NONE, Fault.OTHER_CUSTOMERS})
 
 
 class FaultPoint(NamedTuple):
@@ -94,6 +97,15 @@ class Write:
     def is_irreversible(self) -> bool:
         """Whether its effect is meant to remain."""
         return self.tool.effect is Effect.IRREVERSIBLE
+
+    def can_have(self, fault: Fault) -> bool:
+        """Whether one of ``FAULTS_AT_A_WRITE`` can happen at this write."""
+        if fault is Fault.REPEATED_REQUEST:
+            return self.tool.guarantees.idempotent
+        if fault is Fault.REFUSAL:
+            # A queued call is sent after the commit, when a refusal can undo nothing.
+            return not (self.is_irreversible and self.tool.outbox)
+        return fault is Fault.LOST_ANSWER or not self.is_irreversible
 
     @property
     def undo_call(self) -> StepContext:
@@ -184,7 +196,7 @@ class FaultInjector(ToolInterceptor):
 
     async def _call(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
         fault = self.point.fault
-        if self.target or (write.tool.name, write.earlier) != self.point[1:]:
+        if self.target or (write.tool.name, write.earlier) != self.point[1:] or not write.can_have(fault):
             return await self._deliver(write, run, write.changed)
         self.target, saga = write, activity.client().get_workflow_handle(write.call.saga_id)
         if fault is Fault.REFUSAL or not write.is_irreversible:

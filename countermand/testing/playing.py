@@ -32,7 +32,6 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.recorder import ModelCall, RecordedError, Recorder, RunInput, kept_answer, new_messages
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
-from countermand.agents.models.cassette import Replacements
 from countermand.agents.serving.state import as_chat_graph
 from countermand.application.client import Countermand
 from countermand.application.loading import load_application
@@ -43,6 +42,7 @@ from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.residuals import settled_or_watching
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.isolation import isolated
+from countermand.testing.replacements import Replacements
 from countermand.testing.servers import DEADLINE
 
 T = TypeVar("T")
@@ -296,13 +296,14 @@ def failure(message: str, kind: str = "ToolUnavailable", *, final: bool = True) 
 
 
 @asynccontextmanager
-async def playing(sagas: Countermand, interceptor: Interceptor) -> AsyncGenerator[Client]:
-    """Run an application ``isolated``, with an interceptor around its activities, and yield its client."""
+async def playing(sagas: Countermand, *interceptors: Interceptor) -> AsyncGenerator[Client]:
+    """Run an application ``isolated``, and yield its client. The first interceptor of activities is the outermost."""
     stack = ExitStack()
     try:
         await asyncio.to_thread(stack.enter_context, isolated(sagas))
-        sagas.interceptors.append(interceptor)
-        stack.callback(sagas.interceptors.remove, interceptor)
+        for interceptor in interceptors:
+            sagas.interceptors.append(interceptor)
+            stack.callback(sagas.interceptors.remove, interceptor)
         async with sagas:
             yield await sagas.client()
     finally:

@@ -33,7 +33,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.fixture
 def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
     """Runs a graph against a bundle whose path is relative to the test's file; see ``replay_bundle``."""
-    from countermand.testing.regression import replay_bundle
+    from countermand.testing.replay.run import replay_bundle
 
     def run(graph: Any, bundle: str | Path, **options: Any) -> None:  # noqa: ANN401 - as in replay_bundle
         __tracebackhide__ = True
@@ -48,7 +48,7 @@ def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
 
 @pytest.fixture
 def _offline_models() -> Generator[None]:
-    """Block requests to real models unless the variable allows them, and allow scripts and cassettes in any folder."""
+    """Block requests to real models unless the variable allows them, and allow scripts in any folder."""
     from countermand.agents.models.files import MODEL_FOLDER
     from countermand.agents.models.names import ALLOW_REQUESTS
 
@@ -99,28 +99,6 @@ def script(tmp_path: Path, _offline_models: None) -> Callable[..., str]:
         return f"script:{path}"
 
     return write
-
-
-@pytest.fixture
-def cassette(_offline_models: None) -> Generator[Callable[[Path], str]]:
-    """Returns the name of the model that replays a cassette; the test fails if an exchange was never used."""
-    from countermand.agents.models.cassette import cassette_at
-
-    paths: list[Path] = []
-
-    def name(path: Path) -> str:
-        paths.append(path)
-        return f"cassette:{path}"
-
-    yield name
-    for path in paths:
-        stale = cassette_at(path.absolute()).unused()
-        if stale:
-            last = stale[0].messages[-1] if stale[0].messages else {}
-            raise AssertionError(
-                f"cassette {path}: {len(stale)} exchanges were never used, the first after {str(last)[:200]}: "
-                "record the cassette again"
-            )
 
 
 @pytest.fixture

@@ -53,10 +53,10 @@ PUBLIC = {
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        GraphTurn CheckFailed CheckReport Expect Fault RawCall Recording SagaEnv Trial database_rows replay_bundle
+        GraphTurn CheckFailed CheckReport Expect Fault RawCall SagaEnv Trial database_rows replay_bundle
         ScriptCall ScriptStep ScriptedModel Talk acheck check isolated load_model load_team load_tools
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
-        OfflineModel RerunResult rerun simulator_url
+        OfflineModel simulator_url
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""

@@ -1,6 +1,7 @@
 """Check that recorded sagas are paths of the model: ``python -m tests.protocol.check_history FILE...``.
 
-A file is a bundle, or a history from ``temporal workflow show --output json``. ``COUNTERMAND_TOOLS`` names its tools.
+A file comes from ``countermand history export`` or ``temporal workflow show --output json``.
+``COUNTERMAND_TOOLS`` names its tools.
 """
 
 import asyncio
@@ -14,14 +15,14 @@ from countermand.agents.team.packs import load_tools
 from countermand.runtime.client import configured_converter
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings
-from countermand.testing.replay.bundle import load
+from countermand.testing.histories.files import load_histories
 from tests.protocol.history import check_history
 
 
 async def check_files(paths: Iterable[Path]) -> int:
     """Print a line for each history in the files; returns 1 if one of them is not a path of the model."""
     settings, code = Settings(), 0
-    # A bundle is not encrypted, and nothing acts on what is read here.
+    # Such a file is not encrypted, and nothing acts on what is read here.
     converter = configured_converter(settings.model_copy(update={"accept_plain_payloads": True}))
     tools = load_tools(settings.tools)
     for history in (history for path in paths for history in _histories(path)):
@@ -38,7 +39,7 @@ def _histories(path: Path) -> list[WorkflowHistory]:
     document = JSON_OBJECT.validate_json(path.read_bytes())
     if "events" in document:
         return [WorkflowHistory.from_json(path.stem, document)]
-    return [run.as_history() for run in load(path).runs]
+    return [run.as_history() for run in load_histories(path).runs]
 
 
 if __name__ == "__main__":

@@ -6,11 +6,11 @@ from tests.support.changed_tree import Change
 
 
 class Break(BaseModel):
-    """A change of workflow code, and the difference that ``replay check`` must report for a bundle."""
+    """A change of workflow code, and the difference that ``history replay`` must report for a golden history."""
 
     model_config = ConfigDict(frozen=True)
 
-    bundle: str
+    history: str
     change: Change
     command: str
     field: str | None = None
@@ -19,7 +19,7 @@ class Break(BaseModel):
 
 BREAKS = {
     "a refund of another amount": Break(
-        bundle="revoked",
+        history="revoked",
         change=Change(
             file="saga/execution/activity_calls.py",
             old="result=given.result,",
@@ -30,7 +30,7 @@ BREAKS = {
         message="result.total.amount is 6700 in the history, 1 in the code",
     ),
     "swapped compensations": Break(
-        bundle="cancelled",
+        history="cancelled",
         change=Change(
             file="saga/execution/executor.py",
             old="in reversed(later) if",
@@ -40,7 +40,7 @@ BREAKS = {
         message="issues activity step:2:undo (release_stock) instead, which the history has at event",
     ),
     "a removed activity": Break(
-        bundle="committed",
+        history="committed",
         change=Change(
             file="saga/execution/step_runner.py",
             old="    async def _call_forward(self, step: Step) -> None:\n",

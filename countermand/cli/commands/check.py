@@ -2,10 +2,9 @@
 
 import asyncio
 import sys
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated
 
 from cyclopts import Parameter
 
@@ -13,7 +12,7 @@ from countermand.agents.serving.state import context_for
 from countermand.agents.team.packs import load_tools
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application
-from countermand.cli.options.sagas import checked_id, imported, local_user
+from countermand.cli.options.sagas import checked_id, imported_function, local_user
 from countermand.cli.terminal.console import (
     ERROR,
     USAGE,
@@ -66,11 +65,12 @@ async def check(
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
         run = partial(acheck, chosen, *(message or ()), context=context)
-    functions = _function("--state", state), _function("--stage", stage)
+    read_state = imported_function("--state", state)
+    prepare = imported_function("--stage", stage)
     if not yes:
         await asyncio.to_thread(_confirm)
     try:
-        report = await run(state=functions[0], stage=functions[1], faults=fault or [*Fault], progress=_show)
+        report = await run(state=read_state, stage=prepare, faults=fault or [*Fault], progress=_show)
     except CheckFailed as failed:
         report = failed.report
     if json_output:
@@ -81,12 +81,6 @@ async def check(
         if state is None:
             stdout().print("Probes see only the effects with a step's key. To see all, pass --state.", soft_wrap=True)
     return 0 if report.passed else ERROR
-
-
-def _function(option: str, name: str | None) -> Callable[[], object] | None:
-    if name is not None and not callable(imported(option, name)):
-        raise CommandError(f"{option}: {name} is not a function", USAGE)
-    return None if name is None else cast("Callable[[], object]", imported(option, name))
 
 
 def _confirm() -> None:

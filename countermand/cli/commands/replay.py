@@ -1,4 +1,4 @@
-"""``countermand replay``: record a saga as a test or a bundle, and check the current code against bundles."""
+"""``countermand replay``: record a graph's run as a bundle, and run the current graph against it."""
 
 import asyncio
 import re
@@ -6,25 +6,33 @@ from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
-from cyclopts import Parameter
+from cyclopts import App, Parameter
 
 from countermand.agents.calls.recorder import read_runs
-from countermand.agents.team.packs import load_tools
 from countermand.cli.options.graphs import GraphChoice, choose_application, default_graph
-from countermand.cli.options.sagas import SagaId, imported, temporal_client
-from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
+from countermand.cli.options.sagas import SagaId, check_output_folder, imported_function, temporal_client
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    ERROR,
+    USAGE,
+    CommandError,
+    Json,
+    exit_code_of,
+    print_json,
+    stdout,
+)
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.sagas import read_saga
-from countermand.settings import Settings
-from countermand.testing.replay import bundle as bundles
-from countermand.testing.replay.check import ADVICE
-from countermand.testing.replay.check import check as check_bundle
+from countermand.testing.replay.bundle import CONTAINS, Bundle, load_bundle, make_bundle
+from countermand.testing.replay.generated_test import NOT_TESTED, source_of_test
+from countermand.testing.replay.options import OptionInvalid, ReplayOptions
+from countermand.testing.replay.run import Replay
 
-Workflows = Annotated[list[str] | None, Parameter(help="Your own workflow, as package.module:Class; can be repeated.")]
-Paths = Annotated[list[Path], Parameter(help="Bundles from 'countermand replay record'.")]
+replay = App(name="replay")
 
 
+@replay.command
 async def record(
     saga_id: SagaId,
     /,
@@ -33,42 +41,45 @@ async def record(
         Path | None,
         Parameter(name=["--output", "-o"], help="The file to write. Default: SAGA_ID.json, or test_SAGA_ID.py."),
     ] = None,
-    pytest: Annotated[bool, Parameter(help="Write a test, and the readable bundle that it replays.")] = False,
+    pytest: Annotated[bool, Parameter(help="Write a test, and next to it the bundle that it runs.")] = False,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
-    """Record a bundle or a test, and return the exit code."""
-    name = f"test_{re.sub(r'[^A-Za-z0-9]', '_', saga_id)}.py" if pytest else f"{saga_id.replace('/', '-')}.json"
-    path = output or Path(name)
-    if not path.parent.is_dir():
-        raise CommandError(
-            f"--output: the folder {path.parent} does not exist: create it, or choose another file", USAGE
-        )
-    if pytest:
-        return await _write_test(saga_id, graph or default_graph(None, None), path, json_output=json_output)
-    async with temporal_client() as client:
-        bundle = await bundles.record(client, saga_id)
-    await asyncio.to_thread(bundles.save, bundle, path)
-    if json_output:
-        print_json({"saga": saga_id, "path": str(path), "runs": [run.workflow_id for run in bundle.runs]})
-    else:
-        stdout().print(f"{path}: {counted(len(bundle.runs), 'workflow run')} of {saga_id}")
+    """Write a graph's run to a bundle: its input, its model's answers and its tools' results.
+
+    It needs COUNTERMAND_RECORD_RUNS=1 where the graph ran. A bundle contains the conversation and all arguments in
+    plain text: read it before you share it.
+
+    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
+    """
+    test = _new_test(output, saga_id) if pytest else None
+    file = test.with_suffix(".json") if test else output or Path(f"{saga_id.replace('/', '-')}.json")
+    check_output_folder(file)
+    chosen = graph or default_graph(None, None)
+    if chosen is None:
+        raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
+    bundle = await _bundle_of(saga_id, chosen)
+    await asyncio.to_thread(bundle.save, file)
+    if test:
+        await asyncio.to_thread(test.write_text, source_of_test(bundle, file), "utf-8")
+    _show_recorded(bundle, file, test, json_output=json_output)
     return COMMITTED
 
 
-async def _write_test(saga_id: str, graph: str | None, test: Path, *, json_output: bool) -> int:
-    from countermand.testing.regression import CONTAINS, make_bundle, source_of_test  # noqa: PLC0415 - it loads LangChain
-
-    file = test.with_suffix(".json")
-    if graph is None:
-        raise CommandError("--pytest needs the graph that ran the saga: pass --graph app:agent", USAGE)
-    if test.suffix != ".py" or test.exists() or file.exists():  # noqa: ASYNC240 - nothing else runs yet
+def _new_test(output: Path | None, saga_id: str) -> Path:
+    test = output or Path(f"test_{re.sub(r'[^A-Za-z0-9]', '_', saga_id)}.py")
+    if test.suffix != ".py" or test.exists() or test.with_suffix(".json").exists():
         raise CommandError(
             f"--output {test}: name a new test, such as test_sold_out.py; neither it nor its .json file may exist yet",
             USAGE,
         )
+    return test
+
+
+async def _bundle_of(saga_id: str, graph: str) -> Bundle:
     sagas, _, _ = choose_application(graph)
     async with temporal_client(sagas.settings, sagas.tools) as client:
+        # An unknown id has a better error than a saga that is not recorded.
         await read_saga(client, saga_id)
         with closing(await asyncio.to_thread(open_checkpoints, sagas.settings)) as store:
             runs = await asyncio.to_thread(read_runs, store, saga_id)
@@ -77,47 +88,86 @@ async def _write_test(saga_id: str, graph: str | None, test: Path, *, json_outpu
                 f"the start of {saga_id} is not recorded: set COUNTERMAND_RECORD_RUNS=1 where the graph runs. That "
                 "records the later runs of wrapped graphs, unless they are inside a transaction() or their process dies"
             )
-        bundle = await make_bundle(client, saga_id, runs)
-    await asyncio.to_thread(bundle.save, file)
-    await asyncio.to_thread(test.write_text, source_of_test(bundle, graph, file), "utf-8")
-    real = sorted({*runs.part_of_graph})
+        return await make_bundle(client, saga_id, runs, graph)
+
+
+def _show_recorded(bundle: Bundle, file: Path, test: Path | None, *, json_output: bool) -> None:
+    real = sorted({*bundle.runs.part_of_graph})
     if json_output:
-        print_json({"saga": saga_id, "test": str(test), "path": str(file), "contains": CONTAINS, "real": [*real]})
-        return COMMITTED
-    stdout().print(f"Wrote {test} and {file}: {counted(len(bundle.steps), 'step')}, {bundle.state}.", soft_wrap=True)
-    stdout().print(f"Read the bundle before you commit it. {CONTAINS}", soft_wrap=True)
+        print_json(
+            {
+                "saga": bundle.saga,
+                "path": str(file),
+                "test": str(test) if test else None,
+                "contains": CONTAINS,
+                "real": [*real],
+                "untested": [NOT_TESTED],
+            }
+        )
+        return
+    written = f"{test} and {file}" if test else file
+    options = "real= and state= in the test" if test else "--real and --state to 'replay run'"
+    lines = [
+        f"Wrote {written}: {counted(len(bundle.steps), 'step')}, {bundle.state}.",
+        f"Read the bundle before you commit it. {CONTAINS}",
+        f"{NOT_TESTED} To test them, pass {options}.",
+    ]
     if real:
-        stdout().print(f"The test really runs {', '.join(real)}, which steer the graph or call tools.", soft_wrap=True)
-    return COMMITTED
+        lines.append(f"A replay has to run {', '.join(real)}, which steer the graph or call tools.")
+    stdout().print("\n".join(lines), soft_wrap=True)
 
 
-async def check(
-    paths: Paths,
+@replay.command
+async def run(
+    path: Annotated[Path, Parameter(help="A bundle from 'countermand replay record'.")],
     /,
     *,
-    workflow: Workflows = None,
+    graph: GraphChoice = None,
+    fault: Annotated[
+        str,
+        Parameter(
+            help="TOOL[:KIND]: inject a fault at the tool's first call, or at the step with this number. Kinds: "
+            "refusal (the default), lost-answer, kill, failing-undo; with --real, late-request and repeated-request."
+        ),
+    ] = "",
+    real: Annotated[
+        list[str] | None,
+        Parameter(help="A tool that really runs, with its undo, or a pattern such as '*'; can be repeated."),
+    ] = None,
+    state: Annotated[
+        str | None,
+        Parameter(help="MODULE:FUNCTION that returns what is in effect at your providers. The undos must restore it."),
+    ] = None,
+    volatile: Annotated[str, Parameter(help="A regular expression for arguments that change from run to run.")] = "",
     json_output: Json = False,
 ) -> int:
-    """Check the bundles, and return the exit code."""
-    tools = load_tools(Settings().tools)
-    workflows = [_workflow_named(name) for name in workflow or []]
-    results = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
+    """Run your current graph against a bundle, which answers for the model and the tools.
+
+    Exit codes: 0 the same as recorded; 1 a difference, an undo that leaves its effect, or an error; 2 usage. With
+    --fault, the saga's ending takes the place of 0: 0 committed, 3 compensated, 4 needs attention.
+
+    Example: countermand replay run trip.json --graph app:agent --fault book_hotel:lost-answer
+    """
+    bundle = await asyncio.to_thread(load_bundle, path)
+    chosen = graph or default_graph(None, None)
+    if chosen is None:
+        hint = f"; the bundle says that it was recorded with {bundle.graph!r:.100}" if bundle.graph else ""
+        raise CommandError(f"name the graph to run, as in --graph app:agent{hint}", USAGE)
+    try:
+        options = ReplayOptions(
+            real=real or (), state=imported_function("--state", state), fault=fault, volatile=volatile
+        )
+        report = await Replay(bundle, options).run(chosen)
+    except OptionInvalid as error:
+        raise CommandError(str(error), USAGE) from error
+    if report.state is None and report.difference:
+        raise CommandError(f"{path}: {report.difference}")
     if json_output:
-        print_json({path: [divergence.model_dump(mode="json") for divergence in results[path]] for path in results})
+        print_json({"passed": not report.problems, **report.model_dump(mode="json")})
     else:
-        for path, divergences in results.items():
-            stdout().print(f"{path}: {'differs' if divergences else 'same'}", soft_wrap=True)
-            for divergence in divergences:
-                stderr().print(f"  {divergence.message}", style="red", soft_wrap=True)
-    if not any(results.values()):
-        return COMMITTED
-    stderr().print(ADVICE, soft_wrap=True)
-    return ERROR
-
-
-def _workflow_named(name: str) -> type:
-    """Import the workflow that ``--workflow`` names. Raises ``CommandError`` if that fails."""
-    resolved = imported("--workflow", name)
-    if not isinstance(resolved, type):
-        raise CommandError(f"--workflow: {name} is not a class: use package.module:Class", USAGE)
-    return resolved
+        stdout().print(str(report), soft_wrap=True)
+        if not (fault or report.problems):
+            stdout().print("The run is the same as recorded.")
+    if report.problems:
+        return ERROR
+    return exit_code_of(report.state) if fault and report.state else COMMITTED

@@ -2,8 +2,9 @@
 
 import getpass
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -54,6 +55,14 @@ def checked_id(option: str, value: str) -> str:
     return value
 
 
+def check_output_folder(path: Path) -> None:
+    """Raise ``CommandError`` unless the folder of the file that ``--output`` names exists."""
+    if not path.parent.is_dir():
+        raise CommandError(
+            f"--output: the folder {path.parent} does not exist: create it, or choose another file", USAGE
+        )
+
+
 def local_user() -> str:
     """The account name of the user at the prompt."""
     name = getpass.getuser()
@@ -66,3 +75,13 @@ def imported(option: str, name: str) -> object:
         return import_named(name, option)
     except ToolDeclarationError as error:
         raise CommandError(str(error), USAGE) from error
+
+
+def imported_function(option: str, name: str | None) -> Callable[[], object] | None:
+    """The function that an option names, or None if the option is not given. Raises ``CommandError``."""
+    if name is None:
+        return None
+    function = imported(option, name)
+    if not callable(function):
+        raise CommandError(f"{option}: {name} is not a function", USAGE)
+    return function

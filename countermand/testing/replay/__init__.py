@@ -1,1 +1,1 @@
-"""Record sagas as bundles, check the current code against them, and run them again offline."""
+"""Record the run of a graph as a bundle, and run the current graph against it."""

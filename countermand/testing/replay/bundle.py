@@ -1,123 +1,207 @@
-"""A bundle: the histories of one saga in one file.
+"""A bundle: the record of a graph's run in one readable file, with its input, its model's answers and its steps."""
 
-The histories contain everything a replay needs: the start input, the calls of a team's model with their results (the
-``countermand.run_calls`` updates), its answer (the result of ``run_graph``), the providers' responses (the results and
-failures of the tools' activities), and every id.
-"""
-
+import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self, cast
 
-from pydantic import JsonValue, ValidationError
-from temporalio.client import Client, WorkflowHistory
-from temporalio.contrib.pydantic import pydantic_data_converter
+from langchain_core.messages import ToolMessage
+from pydantic import ValidationError
+from temporalio.client import Client
 
-from countermand.payloads.converter import decode_payloads
-from countermand.saga.history.runs import describe_workflow, quoted
-from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand._files import reading_file
+from countermand.agents.calls.recorder import ModelCall, RecordedRuns, ToolCall, for_recording
+from countermand.agents.turn.workflow import GraphTurn
+from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
+from countermand.saga.model.activity_inputs import PriceInput
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import workflow_ids_of
-from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
-from countermand.saga.recovery.sagas import SagaNotFound
+from countermand.saga.model.policy import Money
+from countermand.saga.model.reports import CauseKind, Compensation, SagaState
+from countermand.saga.model.types import ANONYMOUS, Frozen, JsonObject, Outcome, Principal
+from countermand.saga.model.values import EXACT_VALUE, load, violation
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing.histories.files import SagaHistories
+from countermand.testing.replacements import Replacements
+from countermand.tools.langchain.results import ExternalResult
 
-FORMAT = 1
+CONTAINS = (
+    "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
+    "Card numbers, and keys, tokens and passwords under their usual names, are masked. Personal data is not."
+)
 
-_LEFT_OUT = frozenset({"stackTrace", "identity", "taskId", "requestId", "userMetadata", "workerVersion"})
-"""Fields that name machines, processes and paths, or differ in every run; a replay needs none of them."""
+Undo = Literal["none", "done", "nothing to undo", "failed"]
+_UNDOS: dict[Compensation, Undo] = {
+    Compensation.NONE: "none",
+    Compensation.DONE: "done",
+    Compensation.NOOP: "nothing to undo",
+}
 
 
 class BundleInvalid(CountermandError):
-    """A bundle can't be read or used; the message names the file or saga, and the reason."""
+    """A file is not a bundle that can be run; the message names the file and the reason, in one line."""
 
 
-class Run(Frozen):
-    """One run of one workflow. ``history`` has the JSON format of Temporal's command line and web UI."""
+class BundledStep(Frozen):
+    """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``."""
 
-    workflow_id: str
-    workflow_type: str
-    history: JsonObject
+    tool: str
+    args: JsonObject
+    outcome: Outcome
+    undo: Undo
+    result: JsonObject | None = None
+    message: str = ""
+    price: Money | None = None
 
-    def as_history(self) -> WorkflowHistory:
-        """The history as Temporal's ``Replayer`` expects it."""
-        return WorkflowHistory.from_json(self.workflow_id, {**self.history})
-
-    async def steps(self, tools: Toolset) -> list[RecordedStep]:
-        """The saga's steps, read from this run.
-
-        Raises:
-            ToolMissing: A step calls a tool that is not loaded.
-        """
-        steps = await recorded_steps(self.as_history().events, pydantic_data_converter)
-        for step in steps:
-            tools.named(step.tool)
-        return steps
+    @classmethod
+    def of(cls, step: RecordedStep, price: Money | None) -> Self:
+        """Convert a recorded step, dropping its keys and times and masking its secrets."""
+        result = step.result
+        if result is not None:
+            result = {name: value for name, value in result.items() if name != EXACT_VALUE}
+        masked = cast("JsonObject", for_recording({"args": step.args, "result": result, "message": step.message}))
+        undo = _UNDOS.get(step.compensation, "failed")
+        return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, "price": price, **masked})
 
 
 class Bundle(Frozen):
-    """A saga: the runs of its workflow, then those of its recovery, its revocation and its residuals workflow."""
+    """The recorded inputs and actions of a graph in one saga. A replay compares ``steps``, ``state`` and ``cause``.
 
-    format: Literal[1] = FORMAT
-    saga_id: str
-    runs: tuple[Run, ...]
+    Attributes:
+        contains: A note for the person who reads the file.
+        graph: The graph, as ``--graph`` named it. It is never imported, since stored data must not choose code.
+        served: Whether a worker ran the graph, which then got chat messages as its input.
+    """
+
+    contains: str = ""
+    graph: str = ""
+    saga: str
+    state: SagaState
+    cause: CauseKind | None = None
+    message: str = ""
+    served: bool = False
+    principal: Principal = ANONYMOUS
+    steps: tuple[BundledStep, ...]
+    runs: RecordedRuns
+
+    @property
+    def tools(self) -> set[str]:
+        """The names of the tools that were called."""
+        return {*self.runs.part_of_graph, *(call.tool for call in (*self.steps, *self.runs.tool_calls))}
+
+    def save(self, path: Path) -> None:
+        """Write it as indented JSON."""
+        path.write_text(self.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
 
 
-async def record(client: Client, saga_id: str) -> Bundle:
-    """Read a saga's bundle from Temporal.
+async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> Bundle:
+    """The bundle of a saga, from its history and its recorded runs. A later revocation is not part of it."""
+    saga = await read_saga(client, saga_id)
+    prices = await _prices(client, saga_id)
+    steps = [BundledStep.of(step, prices.get((step.tool, json.dumps(step.args)))) for step in saga.steps]
+    state = saga.as_report().state
+    cause = saga.cause
+    if cause and cause.kind is CauseKind.REVOKED:
+        state = SagaState.COMMITTED
+        cause = None
+        steps = [step.model_copy(update={"undo": "none"}) for step in steps]
+    if state is SagaState.COMPENSATING:
+        state = SagaState.NEEDS_ATTENTION if any(step.undo == "failed" for step in steps) else SagaState.COMPENSATED
+    workflow = await client.get_workflow_handle(saga_id).describe()
+    return Bundle(
+        contains=CONTAINS,
+        graph=graph,
+        saga=saga_id,
+        state=state,
+        cause=cause.kind if cause else None,
+        message=cause.message if cause else "",
+        served=workflow.workflow_type == GraphTurn.__name__,
+        principal=saga.steps[0].call.principal if saga.steps else ANONYMOUS,
+        steps=tuple(steps),
+        runs=runs,
+    )
+
+
+async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
+    """The prices that the saga has asked for, by tool and arguments."""
+    asked: dict[int, tuple[str, str]] = {}
+    prices: dict[tuple[str, str], Money] = {}
+    async for event in client.get_workflow_handle(saga_id).fetch_history_events():
+        task = event.activity_task_scheduled_event_attributes
+        answered = event.activity_task_completed_event_attributes
+        tool, _, kind = task.activity_type.name.rpartition(".")
+        if kind == "price":
+            question = await decode(client.data_converter, task.input, PriceInput)
+            asked[event.event_id] = tool, json.dumps(question.args)
+        elif answered.result.payloads and (call := asked.get(scheduled_event_id(event))):
+            prices[call] = await decode(client.data_converter, answered.result, Money)
+    return prices
+
+
+def load_bundle(path: Path) -> Bundle:
+    """Read a bundle, and reject what would otherwise fail in the middle of its run.
 
     Raises:
-        SagaNotFound: No workflow has this id, or its retention has passed.
+        BundleInvalid: The file can't be read, or is not a bundle that can be run.
     """
-    runs: list[Run] = []
-    for name in workflow_ids_of(saga_id):
-        newest = await describe_workflow(client, name)
-        if newest is None:
-            continue
-        known = [run async for run in client.list_workflows(f"WorkflowId = {quoted(name)}")]
-        # Visibility lags: the newest run may not be listed yet.
-        ids = [run.run_id for run in sorted(known, key=lambda run: run.start_time) if run.run_id != newest.run_id]
-        for run_id in (*ids, newest.run_id):
-            history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
-            for event in history.events:
-                await decode_payloads(event, client.data_converter)
-            plain = _only_needed(JSON_OBJECT.validate_json(history.to_json()))
-            runs.append(Run(workflow_id=name, workflow_type=newest.workflow_type, history=plain))
-    if not runs:
-        raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
-    return Bundle(saga_id=saga_id, runs=tuple(runs))
+    name = f"bundle {path}"
+    # Reading a pipe or a device might never end.
+    if path.exists() and not path.is_file():
+        raise _invalid(f"{name}: not a regular file")
+    with reading_file(name, _invalid):
+        text = path.read_text("utf-8")
+        if _is_history_file(text):
+            raise BundleInvalid(f"{name}: this file has Temporal's histories: use 'countermand history replay'")
+        bundle = Bundle.model_validate_json(text)
+    if problem := next(_problems(bundle), None):
+        raise _invalid(f"{name}: {problem}")
+    return bundle
 
 
-def load(path: Path) -> Bundle:
-    """Read a bundle from a file.
+def _invalid(problem: str) -> BundleInvalid:
+    return BundleInvalid(f"{as_one_line(problem)}. 'countermand replay record' writes a bundle")
 
-    Raises:
-        BundleInvalid: The file can't be read, or is not a bundle.
-    """
+
+def _is_history_file(text: str) -> bool:
     try:
-        return Bundle.model_validate_json(path.read_text("utf-8"))
-    except OSError as error:
-        raise BundleInvalid(f"bundle {path}: {error.strerror}: record it with 'countermand replay record'") from error
-    except UnicodeDecodeError as error:
-        raise BundleInvalid(f"bundle {path}: not UTF-8: record it with 'countermand replay record'") from error
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"])) or "the document"
-        raise BundleInvalid(f"bundle {path}: {where}: {first['msg']}") from error
+        SagaHistories.model_validate_json(text)
+    except ValidationError:
+        return False
+    return True
 
 
-def save(bundle: Bundle, path: Path) -> None:
-    """Write a bundle to a file."""
-    path.write_text(bundle.model_dump_json() + "\n", "utf-8")
+def _problems(bundle: Bundle) -> Iterator[str]:
+    """Yield what a recording can't contain, although its schema allows it. Each text begins with the field."""
+    if not bundle.runs.inputs or bundle.runs.inputs[0].state is None:
+        yield "runs.inputs: the graph's first input is missing"
+    for place, step in enumerate(bundle.steps):
+        if why := violation(step.args) or violation(step.result):
+            yield f"steps.{place}: {why}"
+    for place, model_call in enumerate(bundle.runs.model_calls):
+        if not _has_valid_answer(model_call):
+            yield f"runs.model_calls.{place}: neither an answer of a model nor an error"
+    for place, tool_call in enumerate(bundle.runs.tool_calls):
+        if not _has_valid_result(tool_call):
+            yield f"runs.tool_calls.{place}: neither a result of a tool nor an error"
 
 
-def _only_needed(history: JsonObject) -> JsonObject:
-    if history.get("kind") == "TASK_QUEUE_KIND_STICKY":
-        # Its own name contains the worker's host.
-        return {"name": history.get("normalName", "")}
-    return {name: _plain(value) for name, value in history.items() if name not in _LEFT_OUT}
+def _has_valid_answer(call: ModelCall) -> bool:
+    if call.answer is None:
+        return call.error is not None
+    try:
+        Replacements().in_answer(call.answer)
+    except (ValueError, TypeError, LookupError, AttributeError):
+        return False
+    # The usage reaches the saga, whose audit log takes only numbers that JSON carries exactly.
+    return violation(call.answer.get("usage_metadata")) is None
 
 
-def _plain(value: JsonValue) -> JsonValue:
-    if isinstance(value, list):
-        return [_plain(item) for item in value]
-    return _only_needed(value) if isinstance(value, dict) else value
+def _has_valid_result(call: ToolCall) -> bool:
+    try:
+        if call.message is not None:
+            ToolMessage.model_validate(call.message | {"tool_call_id": ""})
+        elif call.error is None:
+            load(ExternalResult, call.result or {})
+    except (ValueError, TypeError, LookupError):
+        return False
+    return True

@@ -14,7 +14,6 @@ from typing import Any
 
 import ormsgpack
 import pytest
-from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import END, START, MessagesState, StateGraph
@@ -25,7 +24,6 @@ from temporalio.client import Client
 from countermand import Countermand, CountermandError, SagaState
 from countermand.agents.context.messages import Messages
 from countermand.agents.graphs.threads import STAMP
-from countermand.agents.models.cassette import Cassette
 from countermand.agents.models.scripted import load_script
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
@@ -39,7 +37,8 @@ from countermand.saga.model.types import JsonObject, Outcome, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
-from countermand.testing.replay import bundle
+from countermand.testing.histories.files import load_histories
+from countermand.testing.replay.bundle import load_bundle
 from countermand.tools import ExternalResult
 from countermand.tools.langchain.results import AnyResults
 from tests.support.own_graphs import GO, THREAD
@@ -103,16 +102,16 @@ class Stores:
     redis: Connection
     folder: Path
 
-    async def bundled_history(self, value: JsonObject) -> object:
-        recorded = bundle.load(Path(__file__).parents[1] / "testing/replay/bundles/own-graph.json")
+    async def exported_history(self, value: JsonObject) -> object:
+        recorded = load_histories(Path(__file__).parents[1] / "testing/histories/golden/own-graph.json")
         history = recorded.runs[0].as_history()
         for event in history.events:
             for payload in event.activity_task_completed_event_attributes.result.payloads:
                 if "result" in (output := json.loads(payload.data)):
                     payload.data = json.dumps({**output, "result": value}).encode()
         run = recorded.runs[0].model_copy(update={"history": history.to_json_dict()})
-        bundle.save(recorded.model_copy(update={"runs": (run,)}), self.folder / "bundle.json")
-        events = bundle.load(self.folder / "bundle.json").runs[0].as_history().events
+        recorded.model_copy(update={"runs": (run,)}).save(self.folder / "history.json")
+        events = load_histories(self.folder / "history.json").runs[0].as_history().events
         return (await recorded_steps(events, self.client.data_converter))[0].result
 
     async def record(self, value: JsonObject) -> object:
@@ -125,10 +124,6 @@ class Stores:
             log.append("a", entries, partial(write, await prepare(self.client, saga)))
             found = await Records(lambda: log.engine, log.trusted_keys, timedelta(days=1)).find(self.client, "a")
         return found and found.steps[0].result
-
-    async def cassette(self, value: JsonObject) -> object:
-        Cassette(self.folder / "cassette").record((), {}, AIMessage([value]))
-        return Cassette(self.folder / "cassette").replay((), {}).content[0]
 
     async def cache(self, value: JsonObject) -> object:
         context = Context(tenant="default", session=self.folder.name, version=1, messages=(value,))
@@ -150,7 +145,7 @@ def stores(temporal_local: Client, redis: Connection, tmp_path: Path) -> Stores:
 
 
 @pytest.mark.parametrize("value", HOSTILE.values(), ids=HOSTILE)
-@pytest.mark.parametrize("reader", [Stores.bundled_history, Stores.record, Stores.cassette, Stores.cache])
+@pytest.mark.parametrize("reader", [Stores.exported_history, Stores.record, Stores.cache])
 async def test_a_stored_value_stays_data(
     stores: Stores, chosen: list[str], reader: Callable[[Stores, JsonObject], Awaitable[object]], value: JsonObject
 ) -> None:
@@ -171,7 +166,7 @@ async def test_no_reader_takes_another_format(stores: Stores, chosen: list[str],
     encodings = (b"json/plain", b"binary/pickle", b"json/protobuf")
     payloads = [Payload(metadata={"encoding": name, "messageType": b"canary.Bird"}, data=data) for name in encodings]
 
-    for read in (bundle.load, Cassette, load_script):
+    for read in (load_histories, load_bundle, load_script):
         with pytest.raises(CountermandError):
             read(path)
     for payload in payloads:

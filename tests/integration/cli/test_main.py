@@ -163,8 +163,8 @@ def test_arguments_that_are_not_utf_8_are_rejected_with_the_options_name(
     [
         (("chat", "-m", "x", "--team"), "--team: team {}: not UTF-8"),
         (("chat", "-m", "x", "--model", "script:"), "--model: script {}: not UTF-8"),
-        (("chat", "-m", "x", "--model", "cassette:"), "--model: cassette {}: not UTF-8"),
-        (("replay", "check"), "bundle {}: not UTF-8"),
+        (("history", "replay"), "history file {}: not UTF-8"),
+        (("replay", "run"), "bundle {}: not UTF-8"),
         (("world", "serve", "--port", "0", "--db"), "--db: {}: file is not a database"),
     ],
 )
@@ -215,9 +215,6 @@ def test_relative_paths_of_models_are_resolved_in_the_working_directory(
     monkeypatch.chdir(tmp_path)
 
     assert with_absolute_paths("script:a.yaml") == f"script:{tmp_path}/a.yaml"
-    assert with_absolute_paths("cassette:a.jsonl") == f"cassette:{tmp_path}/a.jsonl"
-    recorded = with_absolute_paths("cassette:a b.jsonl?mode=once&model=script:b.yaml")
-    assert recorded == f"cassette:{tmp_path}/a b.jsonl?mode=once&model=script:{tmp_path}/b.yaml"
     assert [with_absolute_paths(name) for name in ("stub", "stub:order", "openai:gpt-5")] == [
         "stub", "stub:order", "openai:gpt-5"
     ]  # fmt: skip

@@ -26,8 +26,8 @@ from countermand.payloads.encryption import (
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.replay.bundle import record
-from countermand.testing.replay.check import check
+from countermand.testing.histories.divergences import find_divergences
+from countermand.testing.histories.files import export_histories
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import ORDER_PLAN
@@ -129,9 +129,9 @@ async def test_a_failed_saga_can_be_read_and_replayed_only_with_the_key(
     with pytest.raises(EncryptionError, match=f"set {KEY_VARIABLE}"):
         await without_key.get_workflow_handle(report.id).result()
 
-    bundle = await record(encrypted.client, report.id)
-    assert [step.message for step in await bundle.runs[0].steps(SHARED)] == [step.message for step in steps]
-    assert await check(bundle, SHARED) == []
+    histories = await export_histories(encrypted.client, report.id)
+    assert [step.message for step in await histories.runs[0].steps(SHARED)] == [step.message for step in steps]
+    assert await find_divergences(histories, SHARED) == []
 
 
 async def test_unencrypted_payloads_are_read_only_during_a_migration(temporal_local: Client) -> None:

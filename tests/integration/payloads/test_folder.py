@@ -20,7 +20,7 @@ from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import revoke
-from countermand.testing.replay.bundle import record
+from countermand.testing.histories.files import export_histories
 from countermand.testing.servers import until
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.servers.namespaces import new_namespace
@@ -78,9 +78,9 @@ async def test_a_saga_with_huge_results_is_revoked_and_recovered(client: Client,
     undone_with = {without_execution(key): sizes for key, sizes in STORE.undone_with.items()}
     assert undone_with["committed:1"] == undone_with["lost:1"] == (0, SIZE)
     check_files(tmp_path)
-    # A bundle needs no folder.
-    bundle = await record(client, "committed")
-    assert len(bundle.runs[0].model_dump_json()) > 2 * SIZE
+    # A history file needs no folder.
+    histories = await export_histories(client, "committed")
+    assert len(histories.runs[0].model_dump_json()) > 2 * SIZE
 
 
 async def test_a_changed_file_is_reported(client: Client, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
 
 from countermand import Countermand, CountermandError, Guarantees, ToolRefused, compensable, irreversible, read_only
-from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, Recording, check
+from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, ScriptedModel, check
 from countermand.tools import SagaTool
 
 FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
@@ -423,10 +423,11 @@ def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> 
     for item in ("flight", "hotel"):
         call = {"id": item, "type": "function", "function": {"name": "book", "arguments": json.dumps({"item": item})}}
         recorded += [{"role": "user", "content": item}, {"role": "assistant", "content": None, "tool_calls": [call]}]
-    recording, book = Recording.from_messages(recorded), booking(agency, approval="always")
-    agent = Countermand(name="agency").wrap(create_agent(recording.model, [book]))
+    model = ScriptedModel.from_messages(recorded)
+    book = booking(agency, approval="always")
+    agent = Countermand(name="agency").wrap(create_agent(model, [book]))
 
-    report = check(agent, *recording.said, state=agency.state, faults=[Fault.REFUSAL])
+    report = check(agent, *model.said, state=agency.state, faults=[Fault.REFUSAL])
 
     assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
     assert agency.rows == {}

@@ -66,15 +66,15 @@ async def test_a_chat_places_an_order_that_is_shown_and_audited(commands: Comman
     assert (await commands.run("audit", "verify")).code == 0
 
 
-async def test_a_failed_order_is_undone_and_its_recording_replays(
+async def test_a_failed_order_is_undone_and_its_history_replays(
     commands: Commands, world: WorldUnderTest, tmp_path: Path
 ) -> None:
     await world.fault("cloud.create_cluster", "decline")
-    bundle = str(tmp_path / "failed.json")
+    file = str(tmp_path / "failed.json")
 
     chat = await commands.run("chat", "--json", "--yes", "-m", ORDER)
-    recorded = await commands.run("replay", "record", json.loads(chat.out)["saga"]["id"], "--output", bundle)
-    checked = await commands.run("replay", "check", bundle)
+    recorded = await commands.run("history", "export", json.loads(chat.out)["saga"]["id"], "--output", file)
+    checked = await commands.run("history", "replay", file)
 
     assert (chat.code, recorded.code, checked.code) == (3, 0, 0), (chat, recorded, checked)
     assert await world.operations() == ["inventory.reserve", "payments.authorize", "payments.void", "inventory.release"]

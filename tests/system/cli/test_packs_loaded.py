@@ -14,7 +14,7 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.testing.replay import bundle as bundles
+from countermand.testing.histories.files import export_histories
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
@@ -88,8 +88,8 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
 async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_nothing(
     sagas: Sagas, tmp_path: Path
 ) -> None:
-    bundle = tmp_path / "bundle.json"
-    bundles.save(await bundles.record(sagas.env.client, sagas.committed), bundle)
+    file = tmp_path / "history.json"
+    (await export_histories(sagas.env.client, sagas.committed)).save(file)
     before = set(custom_pack.paid_keys)
 
     for command in (
@@ -97,8 +97,7 @@ async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_
         ("saga", "revoke", sagas.committed, "--json"),
         ("saga", "resolve", sagas.with_residual, "1", "--retry"),
         ("saga", "reconcile"),
-        ("replay", "check", str(bundle)),
-        ("replay", "run", str(bundle), "--json"),
+        ("history", "replay", str(file)),
     ):
         ran = await sagas.run(*command)
         assert (command, ran.code, ran.err) == (command, 1, f"error: {MISSING}\n")
@@ -111,13 +110,13 @@ async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_
 
 
 async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Sagas, tmp_path: Path) -> None:
-    bundle = str(tmp_path / "bundle.json")
+    file = str(tmp_path / "history.json")
 
     async def run(*command: str) -> CommandResult:
         return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{PACK}")
 
-    recorded = await run("replay", "record", sagas.committed, "-o", bundle)
-    checked = await run("replay", "check", bundle)
+    recorded = await run("history", "export", sagas.committed, "-o", file)
+    checked = await run("history", "replay", file)
     compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")
     recovered = await run("saga", "recover", "--saga", sagas.terminated)

@@ -31,7 +31,7 @@ Words = tuple[str, ...]
 
 def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words]:
     """Commands whose output contains the text, from a message, from storage, or from their arguments."""
-    saga, bundle = f"{name}/t1", str(folder / "evil.json")
+    saga, file = f"{name}/t1", str(folder / "evil.json")
     yield "chat", "--session", name, "--model", model, "-m", HOSTILE
     yield "chat", "--dry-run", "--model", spoken, "-m", HOSTILE
     for more in ((), ("--json",)):
@@ -46,11 +46,11 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
         yield "audit", "show", HOSTILE, *more
         yield "agents", "show", "--team", HOSTILE, *more
-        yield "replay", "record", saga, "-o", bundle, *more
-        yield "replay", "check", bundle, *more
+        yield "history", "export", saga, "-o", file, *more
+        yield "history", "replay", file, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
     yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
-    yield "replay", "run", bundle
+    yield "replay", "run", HOSTILE
     for form in ("json", "html", "csv"):
         yield "swarm", "report", name, "--format", form
     yield (HOSTILE,)

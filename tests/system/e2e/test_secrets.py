@@ -329,6 +329,6 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
 
     assert found_in(stored, address, "grace.example.dev") == set()
     assert address in ran.out + (await seeded.run("saga", "show", "coded/t1", "--json")).out
-    assert (await seeded.run("replay", "record", "coded/t1")).code == 0
+    assert (await seeded.run("history", "export", "coded/t1")).code == 0
     assert address in with_token
     assert address not in without

@@ -9,8 +9,8 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.testing.replay.bundle import load
-from tests.integration.testing.replay.make_bundles import ENDINGS, FOLDER
+from countermand.testing.histories.files import load_histories
+from tests.integration.testing.histories.record_golden import ENDINGS, FOLDER
 from tests.protocol.check_history import check_files
 from tests.protocol.history import Checked, check_history
 from tests.protocol.state import Run, Step
@@ -30,7 +30,7 @@ async def check(history: WorkflowHistory) -> Checked:
 
 @pytest.mark.parametrize("path", BUNDLES, ids=lambda path: path.stem)
 async def test_a_recorded_saga_is_a_path_of_the_model(path: Path) -> None:
-    checked = [await check(run.as_history()) for run in load(path).runs]
+    checked = [await check(run.as_history()) for run in load_histories(path).runs]
 
     assert [one.message for one in checked if one.event is not None] == []
     assert checked[0].steps > 1
@@ -79,7 +79,7 @@ def ends_before_its_undos(events: Events) -> None:
 async def test_an_altered_history_is_refused_at_the_altered_event(
     alter: Callable[[Events], None], event: int, message: str
 ) -> None:
-    (run,) = load(FOLDER / "cancelled.json").runs
+    (run,) = load_histories(FOLDER / "cancelled.json").runs
     history = json.loads(json.dumps(run.history))
     events: Events = {int(one["eventId"]): one for one in history["events"]}
     alter(events)
@@ -114,14 +114,14 @@ def test_a_call_that_was_stopped_before_the_server_got_it_may_be_undone() -> Non
     trace.entered("compensated")
 
 
-async def test_the_command_reads_bundles_and_exported_histories(
+async def test_the_command_reads_our_files_and_those_of_temporal(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    bundle = FOLDER / "revoked.json"
+    golden = FOLDER / "revoked.json"
     exported = tmp_path / "order-7.json"
-    exported.write_text(json.dumps(load(bundle).runs[0].history))
+    exported.write_text(json.dumps(load_histories(golden).runs[0].history))
 
-    code = await check_files([bundle, exported])
+    code = await check_files([golden, exported])
 
     assert code == 0
     assert capsys.readouterr().out.splitlines() == [

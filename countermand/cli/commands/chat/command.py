@@ -50,9 +50,7 @@ def chat(
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
-    model: Annotated[
-        str | None, Parameter(help="provider:model, script:PATH, cassette:PATH, or a model of a pack.")
-    ] = None,
+    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a pack.")] = None,
     team: Annotated[str | None, Parameter(help="The team of a new session: a team of a pack, or a YAML file.")] = None,
     graph: GraphChoice = None,
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,

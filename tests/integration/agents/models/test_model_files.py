@@ -1,4 +1,4 @@
-"""A workflow can't make its worker read, write or delete files by the name of a model."""
+"""A workflow can't make its worker read files by the name of a model."""
 
 import io
 from pathlib import Path
@@ -7,6 +7,8 @@ import pytest
 
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
+from countermand.agents.models.names import ALLOW_REQUESTS
+from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import load_script
 from countermand.agents.swarm.batch_file import read_batch
 from countermand.saga import CauseKind
@@ -29,9 +31,8 @@ def private(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", ["script:{}", "cassette:{}", "cassette:{}?mode=all&model=stub"])
-async def test_a_workflow_input_neither_reads_nor_deletes_a_file(saga_env: DemoEnv, private: Path, name: str) -> None:
-    result = await (await saga_env.start_turn("An order", model=name.format(private))).result()
+async def test_a_workflow_input_can_not_read_a_file(saga_env: DemoEnv, private: Path) -> None:
+    result = await (await saga_env.start_turn("An order", model=f"script:{private}")).result()
 
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.MODEL
@@ -40,22 +41,18 @@ async def test_a_workflow_input_neither_reads_nor_deletes_a_file(saga_env: DemoE
     assert read(private) == PRIVATE
 
 
-def test_a_folder_allows_its_scripts_without_links_out_and_without_recording(
-    private: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_folder_allows_its_scripts_without_links_out(private: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = private.parent / "models"
     folder.mkdir()
     (folder / "link.yaml").symlink_to(private)
     monkeypatch.setenv(MODEL_FOLDER, str(folder))
 
     check_model_files(f"script:{folder}/one.yaml")
-    check_model_files(f"cassette:{folder}/one.jsonl")
     check_model_files("stub")
     for refused in (
         f"script:{folder}/link.yaml",
         f"script:{folder}/../private.yaml",
         f"script:{folder}/one.env",
-        f"cassette:{folder}/one.jsonl?mode=all&model=stub",
     ):
         with pytest.raises(ModelUnavailable):
             check_model_files(refused)
@@ -68,7 +65,7 @@ def test_a_command_allows_exactly_the_model_that_it_names(private: Path, tmp_pat
     with model_grants_in(state):
         check_model_files(f"script:{private}")
         with pytest.raises(ModelUnavailable):
-            check_model_files(f"cassette:{private}?mode=all&model=stub")
+            check_model_files(f"script:{private.with_name('other.yaml')}")
     assert (state / "models").stat().st_mode & 0o077 == 0
 
 
@@ -78,11 +75,19 @@ def test_an_invalid_script_is_reported_without_its_content(private: Path) -> Non
     assert "hunter2" not in str(invalid.value)
 
 
-@pytest.mark.parametrize("model", ["script:/etc/passwd", "cassette:/etc/passwd?mode=all&model=stub"])
-def test_a_line_of_a_batch_can_not_name_a_file(model: str) -> None:
-    line = io.BytesIO(f'{{"text": "an order", "model": "{model}"}}\n'.encode())
+def test_a_line_of_a_batch_can_not_name_a_file() -> None:
+    line = io.BytesIO(b'{"text": "an order", "model": "script:/etc/passwd"}\n')
 
     (bad,) = read_batch(line, DEMO, name="orders.jsonl").bad
 
     assert bad.field == "model"
     assert "name them with --model, not in a batch" in bad.reason
+
+
+def test_a_real_model_is_refused_in_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ModelUnavailable, match="not allowed"):
+        resolve_model("openai:gpt-test", DEMO.models)
+
+    monkeypatch.setenv(ALLOW_REQUESTS, "1")
+    monkeypatch.setenv("OPENAI_API_KEY", "not-needed")
+    assert resolve_model("openai:gpt-test", DEMO.models).get_name() == "ChatOpenAI"

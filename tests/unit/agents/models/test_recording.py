@@ -18,7 +18,7 @@ from langchain_core.messages import (
 from langchain_core.messages.tool import tool_call
 
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.testing import Recording, load_model
+from countermand.testing import ScriptedModel, load_model
 
 MESSAGES: list[BaseMessage] = [
     SystemMessage("Sell seats."),
@@ -44,10 +44,10 @@ FORMATS: dict[str, Callable[[list[BaseMessage]], Any]] = {
 
 @pytest.mark.parametrize("form", FORMATS)
 def test_every_format_gives_the_same_script(form: str) -> None:
-    recording = Recording.from_messages(FORMATS[form](MESSAGES))
+    model = ScriptedModel.from_messages(FORMATS[form](MESSAGES))
 
-    assert recording == Recording.from_messages(MESSAGES)
-    assert recording.said == ("Any seats?", "Two,\nplease")
+    assert model == ScriptedModel.from_messages(MESSAGES)
+    assert model.said == ("Any seats?", "Two,\nplease")
 
 
 @pytest.mark.parametrize(("result", "passed_on"), [([{"offer_id": 7}], 7), ("some offers", 2)])
@@ -62,18 +62,22 @@ async def test_the_script_passes_on_the_ids_that_tools_return_now(result: object
         """Buy seats."""
         bought.append((offer_id, seats))
 
-    recording = Recording.from_messages(MESSAGES)
-    agent = cast("Any", create_agent(recording.model, [search, buy]))
-    messages = await recording.play(agent)
+    model = ScriptedModel.from_messages(MESSAGES)
+    agent = cast("Any", create_agent(model, [search, buy]))
+    messages: list[BaseMessage] = []
+    for text in model.said:
+        state = await agent.ainvoke({"messages": [*messages, HumanMessage(text)]})
+        messages = state["messages"]
 
     assert (bought, messages[-1].text) == ([(passed_on, 2)], "Done.")
 
 
-def test_a_recorded_file_is_a_script_that_commits_for_a_team(tmp_path: Path) -> None:
+def test_a_recorded_file_is_a_script(tmp_path: Path) -> None:
     (file := tmp_path / "call.json").write_text(json.dumps({"messages": convert_to_openai_messages(MESSAGES)}))
-    model = load_model(f"script:{file}").bind_tools([{"name": "commit", "description": "", "parameters": {}}])
 
-    assert [call["name"] for call in model.invoke(MESSAGES[2:5]).tool_calls] == ["commit"]
+    answer = load_model(f"script:{file}").invoke("Any seats?")
+
+    assert [call["name"] for call in answer.tool_calls] == ["search"]
 
 
 @pytest.mark.parametrize("content", ["[]", "7", '[{"role": "oracle"}]', "[1]", "{"])

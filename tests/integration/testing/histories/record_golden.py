@@ -1,4 +1,4 @@
-"""Record the golden bundles that are missing: ``make bundles``. The others are a contract with running sagas."""
+"""Record the golden histories that are missing: ``make histories``. The others are a contract with running sagas."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -17,23 +17,23 @@ from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import servers
-from countermand.testing.replay.bundle import Bundle, record, save
+from countermand.testing.histories.files import SagaHistories, export_histories
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
-from tests.integration.testing.replay.long_sagas import LONG_SAGAS, TOOLS
+from tests.integration.testing.histories.long_sagas import LONG_SAGAS, TOOLS
 from tests.support.own_graphs import settings_for
 
-FOLDER = Path(__file__).parent / "bundles"
+FOLDER = Path(__file__).parent / "golden"
 QUEUE = "golden"
 ORDER = "A small environment in eu-west for ada@example.com at ada.example.dev, please"
 
 
 @dataclass(frozen=True)
 class Recorder:
-    """The servers that bundles are recorded on."""
+    """The servers that the histories are recorded on."""
 
     client: Client
     world: WorldUnderTest
@@ -152,8 +152,8 @@ async def recorder_on_new_servers() -> AsyncGenerator[Recorder]:
 
 
 async def _save(client: Client, name: str, workflow_ids: list[str]) -> None:
-    runs = [run for workflow_id in workflow_ids for run in (await record(client, workflow_id)).runs]
-    save(Bundle(saga_id=workflow_ids[0], runs=tuple(runs)), FOLDER / f"{name}.json")
+    runs = [run for workflow_id in workflow_ids for run in (await export_histories(client, workflow_id)).runs]
+    SagaHistories(saga_id=workflow_ids[0], runs=tuple(runs)).save(FOLDER / f"{name}.json")
     print(f"{name}: {', '.join(run.workflow_type for run in runs)}")  # noqa: T201 - progress
 
 

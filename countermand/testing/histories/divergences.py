@@ -1,4 +1,4 @@
-"""Check that the current workflow code still issues the recorded commands, with the same arguments, in the same order.
+"""Finds where the current workflow code issues other commands than a history has, in type, arguments or order.
 
 Temporal's ``Replayer`` compares only types and ids, so it would accept a refund of another amount.
 """
@@ -31,14 +31,14 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.telemetry.runtimes import silent_runtime
-from countermand.testing.replay.bundle import Bundle, Run
+from countermand.testing.histories.files import Run, SagaHistories
 
 Kind = Literal["activity", "child workflow", "result"]
 
 ADVICE = (
     "Running sagas would fail at the same point. Keep the old path behind workflow.patched() until they have finished, "
-    "or deploy a pinned worker version, so that they finish on the code that started them. If none is running, record "
-    "the bundle again."
+    "or deploy a pinned worker version, so that they finish on the code that started them. If none is running, export "
+    "the history of a new saga."
 )
 
 
@@ -88,7 +88,7 @@ async def recorded_commands(history: WorkflowHistory) -> list[Command]:
     return commands
 
 
-async def rerun_commands(
+async def current_commands(
     history: WorkflowHistory, tools: Toolset, workflows: Sequence[type] = ()
 ) -> tuple[list[Command], Exception | None]:
     """The commands that the current code issues when it replays a history, and Temporal's replay error, if any.
@@ -175,31 +175,33 @@ class Divergence(Frozen):
     message: str = Field(description="One line that names the command, the field and both values.")
 
 
-async def check(bundle: Bundle, tools: Toolset, workflows: Sequence[type] = ()) -> list[Divergence]:
-    """Replay every run of a bundle; returns the first difference of each run that no longer matches.
+async def find_divergences(
+    histories: SagaHistories, tools: Toolset, workflows: Sequence[type] = ()
+) -> list[Divergence]:
+    """Replay every run of a saga; returns the first difference of each run that no longer matches.
 
     Args:
-        bundle: The recorded saga.
+        histories: The saga's histories.
         tools: The workers' tools.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
 
     Raises:
         ToolMissing: The saga calls a tool that is not loaded.
     """
-    for run in bundle.runs:
+    for run in histories.runs:
         await run.steps(tools)
-    divergences = [await _check_run(run, tools, workflows) for run in bundle.runs]
+    divergences = [await _first_divergence(run, tools, workflows) for run in histories.runs]
     return [divergence for divergence in divergences if divergence is not None]
 
 
-async def _check_run(run: Run, tools: Toolset, workflows: Sequence[type]) -> Divergence | None:
+async def _first_divergence(run: Run, tools: Toolset, workflows: Sequence[type]) -> Divergence | None:
     history = run.as_history()
     recorded = await recorded_commands(history)
-    current, replay_error = await rerun_commands(history, tools, workflows)
+    current, replay_error = await current_commands(history, tools, workflows)
     for number, (old, new) in enumerate(zip(recorded, current, strict=False), start=1):
         if old.identity != new.identity:
             return _divergence(run, old, _replaced(new, recorded[number:]))
-        for field, was, is_now in differences(old.args, new.args):
+        for field, was, is_now in _differences(old.args, new.args):
             return _divergence(run, old, f"{field} is {was} in the history, {is_now} in the code", field)
     if len(current) < len(recorded):
         return _divergence(run, recorded[len(current)], "the code no longer issues it")
@@ -240,15 +242,15 @@ def _divergence(run: Run, command: Command, difference: str, field: str | None =
 # Differences between two JSON values.
 
 
-def differences(old: JsonValue, new: JsonValue, path: str = "") -> Iterator[tuple[str, JsonValue, JsonValue]]:
+def _differences(old: JsonValue, new: JsonValue, path: str = "") -> Iterator[tuple[str, JsonValue, JsonValue]]:
     """Yield the path and both values of each difference."""
     if isinstance(old, dict) and isinstance(new, dict):
         for name in sorted({*old, *new}):
-            yield from differences(old.get(name), new.get(name), f"{path}.{name}" if path else name)
+            yield from _differences(old.get(name), new.get(name), f"{path}.{name}" if path else name)
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
             # A command with a single argument needs no index.
             here = f"{path}[{index}]" if path or len(old) > 1 else ""
-            yield from differences(before, after, here)
+            yield from _differences(before, after, here)
     elif old != new:
         yield path or "the value", old, new

@@ -39,7 +39,8 @@ from countermand import (
 from countermand.agents.calls.recorder import read_runs
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.testing import OfflineModel, replay_bundle
-from countermand.testing.regression import make_bundle, source_of_test
+from countermand.testing.replay.bundle import make_bundle
+from countermand.testing.replay.generated_test import source_of_test
 from tests.support.own_graphs import settings_for
 
 THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
@@ -124,9 +125,9 @@ def shop() -> Shop:
 
 async def saved(sagas: Countermand, saga_id: str) -> Path:
     with closing(open_checkpoints(sagas.settings)) as store:
-        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id))
+        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id), "app:agent")
     bundle.save(path := sagas.settings.state_folder / "test_it.json")
-    path.with_suffix(".py").write_text(source_of_test(bundle, "app:agent", path))
+    path.with_suffix(".py").write_text(source_of_test(bundle, path))
     return path
 
 
@@ -243,7 +244,7 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
 @pytest.mark.parametrize(
     ("items", "difference"),
     [
-        (["flight", "hostel"], r'call 2 is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
+        (["flight", "hostel"], r'a call of book is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
         (["hotel", "flight"], r'step 1 differs:(?s:.*)-    "item": "flight"\n\+    "item": "hotel"'),
         (["flight"], r'step 2 differs:(?s:.*)-    "item": "hotel"'),
         (["flight", "hotel", "hotel"], r'step 3 differs:(?s:.*)\+    "item": "hotel"'),
@@ -286,7 +287,7 @@ async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Cou
     searches.pop()
     with pytest.raises(AssertionError, match=r'no longer made:(?s:.*)"hotel"'):
         replay_bundle(graph, path)
-    with pytest.raises(ValueError, match="real has 'bok'"):
+    with pytest.raises(CountermandError, match="real has 'bok'"):
         replay_bundle(graph, path, real=["bok"])
     with pytest.raises(CountermandError, match="not wrapped"):
         replay_bundle(create_agent(model, [book]), path)

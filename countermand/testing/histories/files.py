@@ -1,0 +1,117 @@
+"""A history file: the Temporal histories of one saga, decrypted, as ``countermand history export`` writes them.
+
+They contain all that the workflow code has received and issued, so they can be replayed without a server or a provider.
+"""
+
+from pathlib import Path
+from typing import Literal
+
+from pydantic import JsonValue
+from temporalio.client import Client, WorkflowHistory
+from temporalio.contrib.pydantic import pydantic_data_converter
+
+from countermand._files import reading_file
+from countermand.payloads.converter import decode_payloads
+from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import workflow_ids_of
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
+from countermand.saga.recovery.sagas import SagaNotFound
+
+FORMAT = 1
+
+_LEFT_OUT = frozenset({"stackTrace", "identity", "taskId", "requestId", "userMetadata", "workerVersion"})
+"""Fields that name machines, processes and paths, or differ in every run; a replay needs none of them."""
+
+
+class HistoryFileInvalid(CountermandError):
+    """A history file can't be read; the message names the file, and the reason."""
+
+
+class Run(Frozen):
+    """One run of one workflow. ``history`` has the JSON format of Temporal's command line and web UI."""
+
+    workflow_id: str
+    workflow_type: str
+    history: JsonObject
+
+    def as_history(self) -> WorkflowHistory:
+        """The history as Temporal's ``Replayer`` expects it."""
+        return WorkflowHistory.from_json(self.workflow_id, {**self.history})
+
+    async def steps(self, tools: Toolset) -> list[RecordedStep]:
+        """The saga's steps, read from this run.
+
+        Raises:
+            ToolMissing: A step calls a tool that is not loaded.
+        """
+        steps = await recorded_steps(self.as_history().events, pydantic_data_converter)
+        for step in steps:
+            tools.named(step.tool)
+        return steps
+
+
+class SagaHistories(Frozen):
+    """A saga: the runs of its workflow, then those of its recovery, its revocation and its residuals workflow."""
+
+    format: Literal[1] = FORMAT
+    saga_id: str
+    runs: tuple[Run, ...]
+
+    def save(self, path: Path) -> None:
+        """Write them to a file."""
+        path.write_text(self.model_dump_json() + "\n", "utf-8")
+
+
+async def export_histories(client: Client, saga_id: str) -> SagaHistories:
+    """Read a saga's histories from Temporal.
+
+    Raises:
+        SagaNotFound: No workflow has this id, or its retention has passed.
+    """
+    runs: list[Run] = []
+    for name in workflow_ids_of(saga_id):
+        newest = await describe_workflow(client, name)
+        if newest is None:
+            continue
+        known = [run async for run in client.list_workflows(f"WorkflowId = {quoted(name)}")]
+        # Visibility lags: the newest run may not be listed yet.
+        ids = [run.run_id for run in sorted(known, key=lambda run: run.start_time) if run.run_id != newest.run_id]
+        for run_id in (*ids, newest.run_id):
+            history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
+            for event in history.events:
+                await decode_payloads(event, client.data_converter)
+            plain = _only_needed(JSON_OBJECT.validate_json(history.to_json()))
+            runs.append(Run(workflow_id=name, workflow_type=newest.workflow_type, history=plain))
+    if not runs:
+        raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
+    return SagaHistories(saga_id=saga_id, runs=tuple(runs))
+
+
+def load_histories(path: Path) -> SagaHistories:
+    """Read a history file.
+
+    Raises:
+        HistoryFileInvalid: The file can't be read, or has another format.
+    """
+    with reading_file(f"history file {path}", _invalid):
+        return SagaHistories.model_validate_json(path.read_text("utf-8"))
+
+
+def _invalid(problem: str) -> HistoryFileInvalid:
+    return HistoryFileInvalid(f"{problem}. 'countermand history export' writes such a file")
+
+
+def _only_needed(history: JsonObject) -> JsonObject:
+    if history.get("kind") == "TASK_QUEUE_KIND_STICKY":
+        # Its own name contains the worker's host.
+        return {"name": history.get("normalName", "")}
+    return {name: _plain(value) for name, value in history.items() if name not in _LEFT_OUT}
+
+
+def _plain(value: JsonValue) -> JsonValue:
+    if isinstance(value, list):
+        return [_plain(item) for item in value]
+    return _only_needed(value) if isinstance(value, dict) else value

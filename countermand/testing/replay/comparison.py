@@ -1,0 +1,97 @@
+"""Compares the steps and the ending of a replayed run with those in its bundle."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from countermand.agents.calls.recorder import ToolCall
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import JsonObject, Outcome
+from countermand.testing.replay.bundle import Bundle, BundledStep
+from countermand.testing.replay.player import Player, diff_of
+
+RECORD_AGAIN = "If this is intended, record it again. 'pytest --record-again' does so with the real model and tools."
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A recorded run, ``then``, and its replay, ``now``.
+
+    Attributes:
+        wanted: The state that the saga must reach, if not the recorded one.
+    """
+
+    then: Bundle
+    now: Bundle
+    player: Player
+    wanted: SagaState | None
+
+    def first_difference(self) -> str:
+        """Describe how the replay differs from the recorded run; an empty string if it does not."""
+        if wrong := self.wrong_ending():
+            return wrong
+        if calls := next(self._different_calls(), None):
+            return f"{calls}\nNow {self._ending()}. {RECORD_AGAIN}"
+        if self.wanted or (self.now.state, self.now.cause) == (self.then.state, self.then.cause):
+            return ""
+        cause = f" ({self.then.cause})" if self.then.cause else ""
+        return f"{self._ending()}, and was recorded as {self.then.state}{cause}. {RECORD_AGAIN}"
+
+    def wrong_ending(self) -> str:
+        """Say so if the saga has not reached the ``wanted`` state; otherwise an empty string."""
+        if self.wanted in {None, self.now.state}:
+            return ""
+        return f"it should end as {self.wanted}, but {self._ending()}"
+
+    def _ending(self) -> str:
+        ending = f"the saga ends as {self.now.state}"
+        if self.now.cause:
+            ending += f" ({self.now.cause}: {self.now.message})"
+        failed = [step for step in self.now.steps if step.undo == "failed" and step.outcome is Outcome.DONE]
+        if not failed:
+            return ending
+        step = failed[-1]
+        hint = (
+            step.message if self.player.real.includes(step.tool) else f'to test its repair, pass real=["{step.tool}"]'
+        )
+        return f"{ending}; the undo of {step.tool} has failed: {hint}"
+
+    def _different_calls(self) -> Iterator[str]:
+        replacements = self.player.replacements
+        for number, (old, new) in enumerate(self._paired_steps(), start=1):
+            recorded = self._compared_part(old)
+            current = self._compared_part(new)
+            if not replacements.is_same(recorded, current):
+                yield f"step {number} differs:\n{diff_of(replacements.apply(recorded), current)}"
+        for call in self.then.runs.tool_calls:
+            is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
+            # A tool that is answered from the bundle makes none of its inner calls.
+            if not is_made and all(map(self.player.real.includes_undeclared, call.inside)):
+                yield f"a call is no longer made:\n{diff_of({'tool': call.tool, 'args': call.args}, None)}"
+
+    def _compared_part(self, step: BundledStep | None) -> JsonObject | None:
+        if step is None:
+            return None
+        # A saga that is meant to end differently has other outcomes and undos.
+        ends_as_recorded = self.wanted in {None, self.then.state}
+        fields = {"tool", "args", "outcome", "undo"} if ends_as_recorded else {"tool", "args"}
+        return step.model_dump(mode="json", include=fields)
+
+    def _paired_steps(self) -> Iterator[tuple[BundledStep | None, BundledStep | None]]:
+        """Pair recorded steps with new ones: in order, or by tool and arguments if the run has parallel calls."""
+        left = [*self.now.steps]
+        in_any_order = self.player.has_parallel_writes
+        for old in self.then.steps:
+            if not left:
+                yield old, None
+                continue
+            same = [place for place, new in enumerate(left) if self._is_same_call(old, new)]
+            place = same[0] if same and in_any_order else 0
+            new = left.pop(place)
+            if place in same:
+                self.player.replacements.learn(old.result, new.result, old.tool)
+            yield old, new
+        for new in left:
+            yield None, new
+
+    def _is_same_call(self, old: BundledStep | ToolCall, new: BundledStep | ToolCall) -> bool:
+        return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)

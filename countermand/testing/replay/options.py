@@ -1,0 +1,80 @@
+"""The options of a replay, and what they mean for one bundle."""
+
+import re
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.reports import SagaState
+from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultPoint
+from countermand.testing.replay.bundle import Bundle
+from countermand.testing.replay.player import RealTools
+
+_KINDS = {fault.replace(" ", "-"): fault for fault in FAULTS_AT_A_WRITE}
+
+_AT_THE_PROVIDER = {Fault.LATE_REQUEST, Fault.REPEATED_REQUEST}
+"""The faults that only the provider sees, so that a recording can't tell their outcome."""
+
+
+class OptionInvalid(CountermandError):
+    """An option of a replay does not fit its bundle; the message says what to pass instead."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplayOptions:
+    """How to run a bundle. The fields are the arguments of ``replay_bundle``."""
+
+    ending: SagaState | None = None
+    real: Collection[str] = ()
+    state: Callable[[], object] | None = None
+    fault: str = ""
+    volatile: str = ""
+    context: object = None
+    record: bool = False
+
+    def __post_init__(self) -> None:
+        if isinstance(self.real, str):
+            raise TypeError(f"real is {self.real!r}: pass a list of names, such as ['book_*']")
+        if self.state and not self.real:
+            raise OptionInvalid("a state shows only what real tools do: name them with real= or --real, such as '*'")
+        try:
+            re.compile(self.volatile)
+        except re.error as error:
+            raise OptionInvalid(f"volatile is {self.volatile!r}, which is no regular expression: {error}") from error
+
+    def real_tools(self, bundle: Bundle, reads: Collection[str]) -> RealTools:
+        """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``OptionInvalid``."""
+        for pattern in self.real:
+            if not any(fnmatchcase(name, pattern) for name in bundle.tools):
+                known = ", ".join(sorted(bundle.tools))
+                raise OptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
+        # A file alone must not make a tool run: either the user or the graph's code has to allow it.
+        steering = {name for name in bundle.runs.part_of_graph if any(fnmatchcase(name, read) for read in reads)}
+        real = RealTools(["*"] if self.record else self.real, steering)
+        if needed := sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)}):
+            raise OptionInvalid(
+                f"the bundle has no results for {', '.join(needed)}, which steer the graph or call other tools: "
+                "let them run with real= or --real, or list them in wrap(reads=[...])"
+            )
+        return real
+
+    def fault_point(self, bundle: Bundle, real: RealTools) -> FaultPoint:
+        """Where to inject the ``fault``. Raises ``OptionInvalid``."""
+        if not self.fault:
+            return FaultPoint(Fault.NONE)
+        target, _, kind = self.fault.partition(":")
+        fault = _KINDS.get(kind.replace(" ", "-") or "refusal")
+        if fault is None:
+            raise OptionInvalid(f"the fault's kind is {kind!r}: use one of {', '.join(_KINDS)}")
+        called = [step.tool for step in bundle.steps]
+        places = [place for place, tool in enumerate(called) if target in {tool, str(place + 1)}]
+        if not places:
+            steps = ", ".join(f"{number} {tool}" for number, tool in enumerate(called, start=1)) or "none"
+            raise OptionInvalid(f"the fault is at {target!r}: use the tool or the number of a step; they are {steps}")
+        tool = called[places[0]]
+        if fault in _AT_THE_PROVIDER and not real.includes(tool):
+            raise OptionInvalid(
+                f"only the provider knows the outcome of a {fault}: let {tool} run with real= or --real"
+            )
+        return FaultPoint(fault, tool, earlier=called[: places[0]].count(tool))

@@ -1,0 +1,242 @@
+"""Answers for the tools that a replayed graph calls, with the results in a bundle."""
+
+import inspect
+import json
+import threading
+from collections.abc import Callable, Collection, Generator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from difflib import unified_diff
+from fnmatch import fnmatchcase
+from functools import wraps
+from itertools import combinations
+from typing import Any, NoReturn, cast
+from uuid import UUID
+
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import ensure_config
+from langchain_core.tools import BaseTool
+from pydantic import JsonValue
+from typing_extensions import override
+
+from countermand.agents.calls.positions import Position
+from countermand.agents.calls.recorder import Recorder, ToolCall, for_recording, results_of
+from countermand.agents.calls.step import running_tool
+from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.model.values import load
+from countermand.testing.playing import NotRecorded, error_of, instances_of, replacing
+from countermand.testing.replacements import Replacements
+from countermand.testing.replay.bundle import Bundle, BundledStep
+from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
+from countermand.tools.langchain.saga_tool import Invocation
+
+
+@dataclass(frozen=True)
+class RealTools:
+    """The tools whose own code runs in a replay.
+
+    Attributes:
+        patterns: The names, or patterns of names, that the user has chosen.
+        steering: Undeclared tools that are part of the graph, such as handoffs, and that its code lists as reads.
+    """
+
+    patterns: Collection[str]
+    steering: Collection[str]
+
+    def includes(self, tool: str) -> bool:
+        """Whether the user has chosen a tool."""
+        return any(fnmatchcase(tool, pattern) for pattern in self.patterns)
+
+    def includes_undeclared(self, tool: str) -> bool:
+        """Whether an undeclared tool runs."""
+        return tool in self.steering or self.includes(tool)
+
+
+class Player(Recorder):
+    """Returns recorded results for the tools that are not ``real``, and records the new run.
+
+    Attributes:
+        missing: A message about the first call without a recorded result; empty if there is none.
+        models_started: The number of model calls that the graph has begun.
+        stand_ins: The patches on undeclared tools. Closing it restores their own code.
+    """
+
+    raise_error = True
+
+    def __init__(self, bundle: Bundle, replacements: Replacements, real: RealTools) -> None:
+        super().__init__()
+        self.real = real
+        self.replacements = replacements
+        self.missing = ""
+        self.models_started = 0
+        self.stand_ins = ExitStack()
+        self._bundle = bundle
+        self._unused = [*bundle.runs.tool_calls]
+        self._positions_of_writes: set[Position] = set()
+        self._call_ids: dict[UUID | None, str | None] = {}
+        self._lock = threading.Lock()
+
+    @property
+    def has_parallel_writes(self) -> bool:
+        """Whether the new run has made compensable calls in parallel, so that their order is a matter of chance."""
+        return any(_are_parallel(*pair) for pair in combinations(self._positions_of_writes, 2))
+
+    def approves(self, tool: str, _args: JsonObject) -> bool:
+        """Approve a call if the recorded run called its tool. A call that was rejected then left no step."""
+        return tool in self._bundle.tools
+
+    def find_step(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep | None:
+        """The recorded step with these arguments, preferably the one with this number."""
+        masked = for_recording(args)
+        steps = [*self._bundle.steps[number - 1 : number], *self._bundle.steps]
+        return next(
+            (step for step in steps if step.tool == tool and self.replacements.is_same(step.args, masked)), None
+        )
+
+    def step_of(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep:
+        """As ``find_step``, but raises ``NotRecorded`` if there is no such step."""
+        step = self.find_step(tool, args, number)
+        if step is None:
+            self._fail(tool, for_recording(args))
+        return step
+
+    # Declared tools.
+
+    @override
+    def watch(self, invocation: Invocation, position: Position) -> Invocation:
+        if invocation.tool.declaration.undo:
+            self._positions_of_writes.add(position)
+        return super().watch(invocation, position)
+
+    @override
+    @contextmanager
+    def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+        name = invocation.tool.name
+        args = for_recording(invocation.chosen)
+        with super().attempt(invocation, step) as returned:
+            if not self.real.includes(name):
+                result = _restored(results_of(invocation), self._result_of(name, args, is_step=step is not None))
+                has_artifact = invocation.tool.response_format == "content_and_artifact"
+                returned.append(tuple(cast("Any", result)) if has_artifact else result)
+            yield returned
+        if self.real.includes(name) and (then := self._take(name, args)):
+            self.replacements.learn(then.result, self.recorded.tool_calls[-1].result, name)
+
+    def _result_of(self, tool: str, args: JsonValue, *, is_step: bool) -> JsonObject:
+        if then := self._take(tool, args):
+            if then.error is not None:
+                raise error_of(then.error)
+            return then.result or {}
+        if not is_step:
+            self._fail(tool, args)
+        # A call that was pending has its result only in its step.
+        step = self.step_of(tool, args)
+        if step.result is None:
+            raise ToolRefused(step.message)
+        return step.result
+
+    # Undeclared tools and models.
+
+    @override
+    def on_chat_model_start(self, *given: Any, **named: Any) -> None:
+        self.models_started += 1
+        super().on_chat_model_start(*given, **named)
+
+    @override
+    def on_tool_start(self, serialized: dict[str, Any], input_str: str, **named: Any) -> None:
+        super().on_tool_start(serialized, input_str, **named)
+        name = serialized["name"]
+        run_id = named["run_id"]
+        if run_id not in self._undeclared or self.real.includes_undeclared(name) or running_tool.get():
+            return
+        # LangChain has no hook that answers for a tool, and reads the tool's code only after this callback.
+        self._call_ids[run_id] = named.get("tool_call_id")
+        with self._lock:
+            namesakes = [tool for tool in instances_of(BaseTool) if vars(tool).get("name") == name]
+            for tool in namesakes:
+                if "_run" not in vars(tool):
+                    self.stand_ins.enter_context(replacing(tool, "_run", self._stand_in(tool, "_run")))
+                    self.stand_ins.enter_context(replacing(tool, "_arun", self._stand_in(tool, "_arun")))
+        if not namesakes:
+            self._fail(name, None)
+
+    def _stand_in(self, tool: BaseTool, method: str) -> Callable[..., object]:
+        code = getattr(tool, method)
+
+        @wraps(code)
+        def run(*given: object, **named: object) -> object:
+            run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
+            # A declared tool that really runs may have a namesake as its code or as its undo.
+            return self._answer(tool, run_id) if run_id in self._call_ids else code(*given, **named)
+
+        @wraps(code)
+        async def arun(*given: object, **named: object) -> object:
+            result = run(*given, **named)
+            return await result if inspect.isawaitable(result) else result
+
+        return run if method == "_run" else arun
+
+    def _answer(self, tool: BaseTool, run_id: UUID | None) -> object:
+        args = self._undeclared[run_id].args
+        then = self._take(tool.name, args)
+        if then is None:
+            self._fail(tool.name, args)
+        if then.error is not None:
+            raise error_of(then.error)
+        if then.message is None:
+            result = _restored(AnyResults(Any), then.result or {})
+        else:
+            call_id = self._call_ids[run_id] or ""
+            result = ToolMessage.model_validate(then.message | {"name": tool.name, "tool_call_id": call_id})
+        return (result, None) if tool.response_format == "content_and_artifact" else result
+
+    # The recorded calls.
+
+    def _take(self, tool: str, args: JsonValue) -> ToolCall | None:
+        """Consume and return the next matching recorded call. If all are used, as in a retry, return the last match."""
+
+        def matches(call: ToolCall) -> bool:
+            return call.tool == tool and self.replacements.is_same(call.args, args)
+
+        with self._lock:
+            for place, call in enumerate(self._unused):
+                if matches(call):
+                    return self._unused.pop(place)
+        return next(filter(matches, reversed(self._bundle.runs.tool_calls)), None)
+
+    def _fail(self, tool: str, args: JsonValue) -> NoReturn:
+        if not self.missing:
+            diff = diff_of(self._expected_instead(tool), {"tool": tool, "args": args})
+            self.missing = f"a call of {tool} is not recorded:\n{diff}"
+        raise NotRecorded(f"this call of {tool} is not recorded")
+
+    def _expected_instead(self, tool: str) -> JsonValue:
+        """The recorded call that is most likely meant by one that is not recorded."""
+        # The calls of a typed tool are recorded only as steps.
+        of_tool = [call for call in (*self._unused, *self._bundle.steps) if call.tool == tool]
+        expected = next(iter([*of_tool, *self._unused]), None)
+        if expected is None:
+            return None
+        return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
+
+
+def diff_of(recorded: JsonValue, current: JsonValue) -> str:
+    """A unified diff of two values. None stands for a call or a step that does not exist."""
+
+    def lines(value: JsonValue) -> list[str]:
+        return json.dumps(value, indent=2, ensure_ascii=False).splitlines() if value else []
+
+    return "\n".join(unified_diff(lines(recorded), lines(current), fromfile="recorded", tofile="now", lineterm=""))
+
+
+def _restored(results: AnyResults, recorded: JsonObject) -> object:
+    """Restore a recorded result to the type that its tool returned, or to plain data if its classes are unknown."""
+    value = load(ExternalResult, recorded)
+    with suppress(ToolError):
+        return results.restore(value)
+    return as_plain(value)
+
+
+def _are_parallel(one: Position, other: Position) -> bool:
+    return next((own.step == its.step for own, its in zip(one, other, strict=False) if own != its), False)
