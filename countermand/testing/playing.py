@@ -109,7 +109,11 @@ class RecordedAnswers(BaseCache):
                 self.replacements.learn(old.text, new.text, old.tool)
             if then.error is not None:
                 raise error_of(then.error)
-            return [ChatGeneration(message=self.replacements.in_answer(then.answer or {}))]
+            answer = self.replacements.in_answer(then.answer or {})
+        if answer.usage_metadata is None:
+            # LangChain would add a usage with only a cost, which fails to serialize if a tool takes the graph's state.
+            answer.usage_metadata = {"input_tokens": 0, "output_tokens": 0, "total_tokens": 0}
+        return [ChatGeneration(message=answer)]
 
     @override
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:

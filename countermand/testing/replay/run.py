@@ -52,8 +52,8 @@ def replay_bundle(
         real: The names of the tools that really run, or patterns such as ``*``. All others answer from the bundle.
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
-        fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. The run is then judged only by
-            ``ending`` and ``state``.
+        fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since
+            the run is then not compared with the bundle.
         volatile: A regular expression for arguments that change from run to run, such as today's date.
         context: The graph's runtime context, if the recorded JSON is not sufficient.
         record: Call the real model and tools instead, and replace the bundle. Ignored with a ``fault``.
@@ -66,6 +66,8 @@ def replay_bundle(
 
         replay_bundle(agent, Path("sold_out.json"), real=["book"], state=agency.bookings)
     """
+    if fault and not ending:
+        raise OptionInvalid('a run with a fault differs from its bundle: say how it must end, as ending="compensated"')
     options = ReplayOptions(
         ending=SagaState(ending) if ending else None,
         real=real,

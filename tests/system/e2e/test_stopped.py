@@ -20,7 +20,7 @@ from tests.support.sagas.planned_orders import EFFECTS
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 NOISE = ("Traceback", "never retrieved", "never awaited", "was destroyed", "Exception ignored", "CancelledError")
-BUNDLE = next((Path(__file__).parents[2] / "integration" / "testing" / "replay" / "bundles").glob("*.json"))
+BUNDLE = Path(__file__).parents[3] / "examples" / "order.json"
 
 
 def clean(ran: CommandResult) -> bool:

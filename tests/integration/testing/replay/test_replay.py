@@ -3,8 +3,8 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A recorded saga of a graph is a test: it touches nothing, and fails at the first step that differs."""
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -14,7 +14,6 @@ import httpx
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
-from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
@@ -31,19 +30,14 @@ from countermand import (
     Limits,
     Money,
     Policy,
-    SagaRolledBack,
     compensable,
     irreversible,
     read_only,
 )
-from countermand.agents.calls.recorder import read_runs
-from countermand.runtime.audit_log import open_checkpoints
 from countermand.testing import OfflineModel, replay_bundle
-from countermand.testing.replay.bundle import make_bundle
-from countermand.testing.replay.generated_test import source_of_test
+from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import settings_for
 
-THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
 KEY = "sk-live_abcdefghijklmnop1234"
 
 
@@ -112,33 +106,8 @@ class Model(OfflineModel):
 
 
 @pytest.fixture
-async def sagas(temporal_local: Client, tmp_path: Path) -> AsyncIterator[Countermand]:
-    settings = settings_for(temporal_local, tmp_path).model_copy(update={"record_runs": True})
-    async with Countermand(name=tmp_path.name[-40:], settings=settings) as sagas:
-        yield sagas
-
-
-@pytest.fixture
 def shop() -> Shop:
     return Shop()
-
-
-async def saved(sagas: Countermand, saga_id: str) -> Path:
-    with closing(open_checkpoints(sagas.settings)) as store:
-        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id), "app:agent")
-    bundle.save(path := sagas.settings.state_folder / "test_it.json")
-    path.with_suffix(".py").write_text(source_of_test(bundle, path))
-    return path
-
-
-async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
-    """The bundle of the last input's saga."""
-    for given in inputs:
-        with suppress(SagaRolledBack, KeyError):
-            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
-    report = await sagas.athread_report(graph, THREAD)
-    assert report is not None
-    return await saved(sagas, report.id)
 
 
 def agent_of(sagas: Countermand, shop: Shop, **options: Any) -> Any:

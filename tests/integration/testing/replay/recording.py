@@ -1,0 +1,37 @@
+# ruff: noqa: ANN401 - graphs and their inputs have no common type
+"""Records the runs of graphs as bundles."""
+
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+
+from countermand import (
+    Countermand,
+    SagaRolledBack,
+)
+from countermand.agents.calls.recorder import read_runs
+from countermand.runtime.audit_log import open_checkpoints
+from countermand.testing.replay.bundle import make_bundle
+from countermand.testing.replay.generated_test import source_of_test
+
+THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
+
+
+async def saved(sagas: Countermand, saga_id: str) -> Path:
+    with closing(open_checkpoints(sagas.settings)) as store:
+        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id), "app:agent")
+    bundle.save(path := sagas.settings.state_folder / "test_it.json")
+    path.with_suffix(".py").write_text(source_of_test(bundle, path))
+    return path
+
+
+async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
+    """The bundle of the last input's saga."""
+    for given in inputs:
+        with suppress(SagaRolledBack, KeyError):
+            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
+    report = await sagas.athread_report(graph, THREAD)
+    assert report is not None
+    return await saved(sagas, report.id)
