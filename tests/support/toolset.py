@@ -18,6 +18,6 @@ SHARED = Pack(
     row_tools.TOOLS,
     sql_shop.TOOLS,
     unfenced_tools.TOOLS,
-    teams={"partial": cashier.PARTIAL_ORDERS},
+    graph="tests.support.models.desks:WHOLE_ORDERS",
     examples=DEMO.examples,
 )

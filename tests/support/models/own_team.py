@@ -1,4 +1,4 @@
-"""A conversation with a team that its worker must be given, because its agent has a configured model."""
+"""A conversation with an agent that has a configured model, on a worker of its own."""
 
 import uuid
 from collections.abc import AsyncGenerator
@@ -7,17 +7,17 @@ from contextlib import asynccontextmanager
 from temporalio.client import Client
 
 from countermand import Agent, CountermandPlugin, Team
-from countermand.agents import Pack
-from countermand.agents.team.team import ChatModel
+from countermand.agents import ChatModel, Pack
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, Talk
 from order_desk.pack import DEMO
+from tests.support.models.desks import built
 
 
 @asynccontextmanager
 async def chat_with(server: Client, model: ChatModel, *tools: str, pack: Pack = DEMO) -> AsyncGenerator[Talk]:
     team = Team(agents=(Agent(name="desk", instructions="Take orders.", tools=tools, model=model),))
-    plugin = CountermandPlugin(Pack(pack, teams={"own": team}) if tools else Pack(teams={"own": team}))
+    plugin = CountermandPlugin(pack)
     env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
     async with build_worker(env.client, task_queue=env.task_queue):
-        yield env.chat()
+        yield env.chat(graph=built(team, pack))

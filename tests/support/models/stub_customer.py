@@ -8,10 +8,10 @@ from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.agents.context.messages import Notice, as_notice, refusal_message
-from countermand.agents.team.team import BUILTINS, CONFIRMED
+from countermand.agents.graphs.turn_middleware import CONFIRMED
 from countermand.agents.packs import load_tools
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments
 from countermand.tools.builtin.toolset import Revoked, RevokeTransaction
@@ -21,7 +21,7 @@ from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation, Rese
 from order_desk.mail import SendConfirmation, SentMail
 from order_desk.payments import AuthorizePayment, CapturePayment, Payment
 from order_desk.stub.model import StubModel
-from order_desk.teams import ORDER_TEAM
+from tests.support.models.desks import ORDER_AGENT
 
 Call = tuple[str, dict[str, JsonValue]]
 
@@ -52,14 +52,14 @@ class StubCustomer:
 
     persona: str = "order"
     confirmed: bool = False
-    offered: tuple[str, ...] = (*ORDER_TEAM.entry.tools, *BUILTINS)
+    offered: tuple[str, ...] = (*ORDER_AGENT.tools, "abort_transaction")
     refuse: dict[str, str] = field(default_factory=dict)
     messages: list[BaseMessage] = field(default_factory=list)
     _numbers: "count[int]" = field(default_factory=lambda: count(1))
     _quotes: dict[str, QuoteOrder] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        told = ORDER_TEAM.entry.instructions + (f"\n{CONFIRMED}\n" if self.confirmed else "")
+        told = ORDER_AGENT.instructions + (f"\n{CONFIRMED}\n" if self.confirmed else "")
         self.messages.insert(0, SystemMessage(told))
         named: list[JsonObject] = [{"type": "function", "function": {"name": name}} for name in self.offered]
         self.model = StubModel(persona=self.persona).bind_tools(named)
@@ -78,7 +78,7 @@ class StubCustomer:
             if not message.tool_calls:
                 return Turn(calls, message.text)
             calls.append([(call["name"], call["args"]) for call in message.tool_calls])
-            if message.tool_calls[0]["name"] == "abort":
+            if message.tool_calls[0]["name"] == "abort_transaction":
                 return Turn(calls, self._rolled_back(message, str(message.tool_calls[0]["args"]["reason"])))
             self.messages += [self._answered(call) for call in message.tool_calls]
         return Turn(calls, "")
@@ -95,7 +95,7 @@ class StubCustomer:
         if name in self.refuse:
             return refusal_message(call, self.refuse[name])
         try:
-            args = (BUILTINS.get(name) or _TOOLS[name].args).model_validate(call["args"])
+            args = _TOOLS[name].args.model_validate(call["args"])
         except ValidationError as error:
             return refusal_message(call, describe_invalid_arguments(error))
         result = self._result(name, args, next(self._numbers))
@@ -121,7 +121,5 @@ class StubCustomer:
                 return SentMail(mail_id=f"msg_{no}", to=self._quotes[args.quote_id].email)
             case RevokeTransaction():
                 return Revoked(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
-            case _ if name == "create_load_balancer":
-                return LoadBalancer(load_balancer_id=f"lb_{no}", cluster_id="clu", address="192.0.2.1")
             case _:
-                return SagaReport(id="s/t1", state=SagaState.COMMITTED)
+                return LoadBalancer(load_balancer_id=f"lb_{no}", cluster_id="clu", address="192.0.2.1")

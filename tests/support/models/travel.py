@@ -1,4 +1,4 @@
-"""A team whose model makes the calls that a message spells out: ``book_item:flight commit``."""
+"""A team whose model makes the calls that a message spells out: ``book_item:flight commit_transaction``."""
 
 from datetime import timedelta
 
@@ -6,7 +6,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from typing_extensions import override
 
-from countermand import Agent, Team
+from countermand import Agent, Countermand, Team
 from countermand.agents import Pack
 from tests.support.own_graphs import Scripted
 from tests.support.providers.slow_bank import SLOW_BANK
@@ -19,10 +19,11 @@ class Obedient(Scripted):
         words = [word.partition(":") for word in said.split() if "." not in said]
         calls = [{"name": name, "args": {"what": what} if what else {}, "id": None} for name, _, what in words]
         if getattr(messages[-1], "status", "") == "error":
-            calls = [{"name": "abort", "args": {"reason": messages[-1].text}, "id": None}]
+            calls = [{"name": "abort_transaction", "args": {"reason": messages[-1].text}, "id": None}]
         return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
 
 
 DESK = Agent(name="travel", instructions="Go.", tools=(*SLOW_BANK, "revoke_transaction"), model=Obedient(script=()))
 TRAVEL = Team(agents=(DESK,), keep_open=timedelta(hours=1))
-PACK = Pack(SLOW_BANK, teams={"travel": TRAVEL})
+PACK = Pack(SLOW_BANK, graph="tests.support.models.travel:GRAPH")
+GRAPH = TRAVEL.build(Countermand(SLOW_BANK, name="tests"))

@@ -12,7 +12,6 @@ from temporalio import workflow
 from temporalio.client import Client
 
 from countermand import (
-    Agent,
     Frozen,
     Plan,
     PlannedStep,
@@ -20,7 +19,6 @@ from countermand import (
     Principal,
     SagaReport,
     Settings,
-    Team,
     ToolRefused,
     transaction,
 )
@@ -36,10 +34,13 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
+from countermand.agents.turn.served import ServedGraph
+from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
-from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.providers.bank import BANK
 
 Groups = list[list[tuple[str, JsonObject]]]
@@ -94,7 +95,7 @@ class OwnWorkflow:
 class EntryPoints:
     """Each method runs a job to its end, and sets ``saga_id`` before its first call."""
 
-    NAMES: ClassVar = ("team", "script", "swarm", "plan", "transaction", "driven", "driven_script")
+    NAMES: ClassVar = ("chat", "script", "swarm", "plan", "transaction", "driven", "driven_script")
 
     client: Client
     queue: str
@@ -102,7 +103,7 @@ class EntryPoints:
     model_of: Callable[..., str]
     saga_id: asyncio.Future[str] = field(default_factory=asyncio.Future[str])
 
-    async def team(self, job: Job) -> None:
+    async def chat(self, job: Job) -> None:
         await self._chat(job, *(calls(*group) for group in job.groups))
 
     async def script(self, job: Job) -> None:
@@ -111,9 +112,9 @@ class EntryPoints:
     async def swarm(self, job: Job) -> None:
         self.saga_id.set_result(f"{job.id}/line")
         lines = [Line(number=1, id="line", text="Go.")]
-        model = self.model_of(*(calls(*group) for group in job.groups), COMMIT, BYE)
+        model = self.model_of(*(calls(*group) for group in job.groups), BYE)
         state = SwarmState(
-            batch=split_into_pages(job.id, lines)[0], model=model, team=_team(job), principal=job.principal
+            batch=split_into_pages(job.id, lines)[0], model=model, graph=self._serve(job), principal=job.principal
         )
         await swarms.start(self.client, job.id, lines, state, task_queue=self.queue)
         await swarms.handle_of(self.client, job.id).result()
@@ -136,6 +137,10 @@ class EntryPoints:
         driven = self._open(job)
         await self._drive(driven, self.request(run_plan_script, _script(job), *BANK.values()))
         await driven.end(EndRequest(commit=True))
+
+    def _serve(self, job: Job) -> ServedGraph:
+        graph = one_agent(*BANK, "run_plan_script", policy=job.policy, of=BANK)
+        return SagaEnv(self.client, self.queue).serve(graph)
 
     def _open(self, job: Job) -> DrivenTransaction:
         self.saga_id.set_result(job.id)
@@ -161,13 +166,13 @@ class EntryPoints:
 
     async def _chat(self, job: Job, *messages: ScriptStep) -> None:
         self.saga_id.set_result(f"{job.id}/t1")
-        model, principal = self.model_of(*messages, COMMIT, BYE), job.principal
+        model, principal = self.model_of(*messages, BYE), job.principal
         chat = Chat(
             client=self.client,
             task_queue=self.queue,
             session=job.id,
             model=model,
-            team=_team(job),
+            graph=self._serve(job),
             tenant=principal.tenant,
         )
         await chat.result(await chat.say(Say(turn_id="first", text="Go.", by=principal.user)))
@@ -176,7 +181,3 @@ class EntryPoints:
 def _script(job: Job) -> JsonObject:
     lines = [f"try: {tool}(**{args})\nexcept RuntimeError: pass" for group in job.groups for tool, args in group]
     return {"script": "\n".join(lines)}
-
-
-def _team(job: Job) -> Team:
-    return Team(agents=(Agent(name="teller", instructions="Go.", tools=(*BANK, "run_plan_script")),), policy=job.policy)

@@ -13,7 +13,8 @@ from temporalio.client import Client
 from countermand import Policy
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.team.team import Team
+from countermand.agents.serving.state import ChatGraph
+from countermand.testing.env import SagaEnv
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -28,7 +29,6 @@ from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
 from order_desk.client import providers_at
-from order_desk.pack import DEMO
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
@@ -61,10 +61,11 @@ class Served:
     def client(self) -> Client:
         return self.site.template.client
 
-    async def say(self, text: str, *, team: Team | None = None, model: str = "stub") -> TurnTicket:
+    async def say(self, text: str, *, graph: ChatGraph | None = None, model: str = "stub") -> TurnTicket:
         """Start a conversation whose customer has confirmed in advance."""
         template = self.site.template
-        chat = replace(template, session=f"chat-{uuid.uuid4().hex[:8]}", team=team or template.team, model=model)
+        served = SagaEnv(self.client, template.task_queue).serve(graph) if graph else template.graph
+        chat = replace(template, session=f"chat-{uuid.uuid4().hex[:8]}", graph=served, model=model)
         return await chat.say(Say(turn_id="one", text=text, confirmed=True, by="owner"))
 
     def order(self) -> str:
@@ -83,10 +84,10 @@ async def serve(site: Site, port: int = 0) -> AsyncGenerator[str]:
 
 @asynccontextmanager
 async def with_policy(served: Served, policy: Policy, door: Door | None = None) -> AsyncGenerator[Served]:
-    """Another server for the same workers, whose team has this policy."""
+    """Another server for the same workers, whose graph has this policy."""
     template = served.site.template
-    team = template.team.model_copy(update={"policy": policy})
-    site = replace(served.site, template=replace(template, team=team), door=door or served.site.door)
+    graph = template.graph.model_copy(update={"policy": policy})
+    site = replace(served.site, template=replace(template, graph=graph), door=door or served.site.door)
     async with serve(site) as url:
         yield Served(url, site, served.world)
 
@@ -119,7 +120,7 @@ async def site(
             task_queue=queue,
             session="",
             model="stub",
-            team=DEMO.default_team(),
+            graph=SagaEnv(client, queue).serve(),
             options=SagaOptions(),
             feed=feed,
         )

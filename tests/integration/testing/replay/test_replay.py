@@ -3,8 +3,8 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A recorded saga of a graph is a test: it touches nothing, and fails at the first step that differs."""
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -14,7 +14,6 @@ import httpx
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
-from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
@@ -31,18 +30,14 @@ from countermand import (
     Limits,
     Money,
     Policy,
-    SagaRolledBack,
     compensable,
     irreversible,
     read_only,
 )
-from countermand.agents.calls.recorder import read_runs
-from countermand.runtime.audit_log import open_checkpoints
 from countermand.testing import OfflineModel, replay_bundle
-from countermand.testing.regression import make_bundle, source_of_test
+from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import settings_for
 
-THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
 KEY = "sk-live_abcdefghijklmnop1234"
 
 
@@ -111,33 +106,8 @@ class Model(OfflineModel):
 
 
 @pytest.fixture
-async def sagas(temporal_local: Client, tmp_path: Path) -> AsyncIterator[Countermand]:
-    settings = settings_for(temporal_local, tmp_path).model_copy(update={"record_runs": True})
-    async with Countermand(name=tmp_path.name[-40:], settings=settings) as sagas:
-        yield sagas
-
-
-@pytest.fixture
 def shop() -> Shop:
     return Shop()
-
-
-async def saved(sagas: Countermand, saga_id: str) -> Path:
-    with closing(open_checkpoints(sagas.settings)) as store:
-        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id))
-    bundle.save(path := sagas.settings.state_folder / "test_it.json")
-    path.with_suffix(".py").write_text(source_of_test(bundle, "app:agent", path))
-    return path
-
-
-async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
-    """The bundle of the last input's saga."""
-    for given in inputs:
-        with suppress(SagaRolledBack, KeyError):
-            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
-    report = await sagas.athread_report(graph, THREAD)
-    assert report is not None
-    return await saved(sagas, report.id)
 
 
 def agent_of(sagas: Countermand, shop: Shop, **options: Any) -> Any:
@@ -243,7 +213,7 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
 @pytest.mark.parametrize(
     ("items", "difference"),
     [
-        (["flight", "hostel"], r'call 2 is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
+        (["flight", "hostel"], r'a call of book is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
         (["hotel", "flight"], r'step 1 differs:(?s:.*)-    "item": "flight"\n\+    "item": "hotel"'),
         (["flight"], r'step 2 differs:(?s:.*)-    "item": "hotel"'),
         (["flight", "hotel", "hotel"], r'step 3 differs:(?s:.*)\+    "item": "hotel"'),
@@ -286,7 +256,7 @@ async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Cou
     searches.pop()
     with pytest.raises(AssertionError, match=r'no longer made:(?s:.*)"hotel"'):
         replay_bundle(graph, path)
-    with pytest.raises(ValueError, match="real has 'bok'"):
+    with pytest.raises(CountermandError, match="real has 'bok'"):
         replay_bundle(graph, path, real=["bok"])
     with pytest.raises(CountermandError, match="not wrapped"):
         replay_bundle(create_agent(model, [book]), path)
