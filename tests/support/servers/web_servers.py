@@ -14,7 +14,6 @@ from countermand import Policy
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.serving.state import ChatGraph
-from countermand.testing.env import SagaEnv
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -28,6 +27,7 @@ from countermand.servers.access.door import Door
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
+from countermand.testing.env import SagaEnv
 from order_desk.client import providers_at
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
