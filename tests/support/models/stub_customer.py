@@ -98,10 +98,10 @@ class StubCustomer:
             args = _TOOLS[name].args.model_validate(call["args"])
         except ValidationError as error:
             return refusal_message(call, describe_invalid_arguments(error))
-        result = self._result(name, args, next(self._numbers))
+        result = self._result(args, next(self._numbers))
         return ToolMessage(result.model_dump_json(), name=name, tool_call_id=call["id"])
 
-    def _result(self, name: str, args: BaseModel, no: int) -> BaseModel:  # noqa: PLR0911 - one for each tool
+    def _result(self, args: BaseModel, no: int) -> BaseModel:  # noqa: PLR0911 - one for each tool
         price = Money(amount=18500, currency="usd")
         match args:
             case QuoteOrder():
