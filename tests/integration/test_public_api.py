@@ -21,8 +21,9 @@ PUBLIC = {
         read_only transaction
     """,
     "countermand.agents": """
-        BatchRecord ChatModel Compaction Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
-        ServedGraph ThreadState TurnResult plan_script_tool run_script
+        BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
+        ServedGraph SharedState ThreadState TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool
+        revoke_transaction run_script
     """,
     "countermand.cache": """
         Cipher Connection ContextCache Feed
@@ -54,7 +55,7 @@ PUBLIC = {
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         GraphTurn CheckFailed CheckReport Expect Fault RawCall SagaEnv Trial database_rows replay_bundle
-        ScriptCall ScriptStep ScriptedModel Talk acheck check isolated load_model load_team load_tools
+        ScriptCall ScriptStep ScriptedModel Talk acheck check isolated load_model load_tools
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
         OfflineModel simulator_url
     """,
@@ -90,6 +91,7 @@ OPAQUE = {
     "LedgerSummaryMiddleware",
     "SagaTool",
     "Settings",
+    "TurnMiddleware",
 }
 """Users only pass these on: their members are not public."""
 

@@ -5,6 +5,7 @@ from temporalio.client import Client
 from countermand.agents.conversation.state import TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.values import Context
+from countermand.runtime.worker import plugin_of
 from countermand.testing import until
 
 KEY = "cm:{default/s1}:ctx:2"
@@ -22,4 +23,7 @@ async def settled_context(client: Client, session: str) -> Context:
         return (await handle.query(ChatSession.status)).turns[-1].state is TurnState.ENDED
 
     await until(has_ended)
-    return await handle.query(ChatSession.context)
+    status = await handle.query(ChatSession.status)
+    stored = status.context and await plugin_of(client).conversations.read(status.context, status.tenant)
+    assert stored
+    return stored

@@ -14,7 +14,7 @@ from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, T
 from countermand.operations import revoke
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import revoked_among
-from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from countermand.testing import ScriptedModel, until
 from countermand.testing.servers import DEADLINE
 from tests.support.own_graphs import GO, THREAD, chain
 
@@ -44,15 +44,15 @@ def _nothing_lent() -> None:
 
 
 async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
-    calls = [ScriptCall(tool="lend_title", args={"title": "Dune"}), ScriptCall(tool="commit")]
-    model = ScriptedModel(steps=(*(ScriptStep(calls=(call,)) for call in calls), ScriptStep(say="Enjoy.")))
+    model = ScriptedModel.calling("lend_title", {"title": "Dune"})
     team = Team(agents=(Agent(name="clerk", instructions="Lend.", tools=("lend_title",), model=model),))
     plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
 
     with Countermand(lend_title, name="library", settings=sagas.settings) as library:
-        turn, loan = library.chat(team).say("Dune, please"), library.run_plan(plan, idempotency_key="loan")
+        turn = library.chat(library.serve(team.build(library), name="team")).say("Dune, please")
+        loan = library.run_plan(plan, idempotency_key="loan")
         assert library.run_plan(plan, idempotency_key="loan") == loan == library.lookup(loan.id)
-        assert (turn.text, LENT) == ("Enjoy.", ["Dune", "Emma"])
+        assert (turn.text, LENT) == ("Done.", ["Dune", "Emma"])
 
         library.revoke(turn.saga.id, by="grace", reason="lent twice")
 

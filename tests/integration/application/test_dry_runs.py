@@ -102,8 +102,8 @@ def test_a_dry_run_refuses_what_could_have_an_effect(sagas: Countermand, desk: D
 
 
 async def test_a_served_graph_has_a_dry_run(sagas: Countermand, desk: Desk) -> None:
-    team = sagas.serve(desk.agent("book:a"), name="planner")
-    chat = Chat(client=await sagas.client(), task_queue=sagas.task_queue, session="dry", model="", team=team)
+    served = sagas.serve(desk.agent("book:a"), name="planner")
+    chat = Chat(client=await sagas.client(), task_queue=sagas.task_queue, session="dry", model="", graph=served)
     result = await chat.plan("go")
     assert ([(line.agent, line.tool) for line in result.plan], desk.made) == ([("planner", "book")], [])
 

@@ -84,7 +84,7 @@ async def test_a_teams_model_does_not_read_an_exception(sagas: Countermand) -> N
     team = Team(agents=(Agent(name="clerk", instructions="Find.", tools=("crash_search",), model=model),))
 
     with Countermand(crash_search, name="search", settings=sagas.settings) as desk:
-        turn = desk.chat(team).say("a seat")
+        turn = desk.chat(desk.serve(team.build(desk), name="team")).say("a seat")
 
     (told,) = [message for message in turn.messages if isinstance(message, ToolMessage)]
     assert (told.status, INTERNAL in told.text) == ("error", False)

@@ -6,12 +6,13 @@ from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 
 import pytest
+from langchain.agents import create_agent
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand import Agent, Countermand, Plan, PlannedStep, SagaReport, SagaRolledBack, Team, compensable
-from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from countermand import Countermand, Plan, PlannedStep, SagaReport, SagaRolledBack, compensable
+from countermand.testing import ScriptedModel, until
 from countermand.testing.playing import ToolInterceptor
 from countermand.testing.servers import DEADLINE
 
@@ -49,10 +50,8 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
         if way == "plan":
             return await rental.arun_plan(Plan(steps=(PlannedStep(tool="rent", args={"car": car}),)))
         if way == "chat":
-            calls = (ScriptCall(tool="rent", args={"car": car}), ScriptCall(tool="commit"))
-            model = ScriptedModel(steps=(*(ScriptStep(calls=(call,)) for call in calls), ScriptStep(say="Done.")))
-            team = Team(agents=(Agent(name="clerk", instructions="Rent.", tools=("rent",), model=model),))
-            return (await rental.chat(team).asay(f"A {car}, please")).saga
+            agent = create_agent(ScriptedModel.calling("rent", {"car": car}), [rent])
+            return (await rental.chat(rental.serve(agent, name="clerk")).asay(f"A {car}, please")).saga
         block = rental.transaction()
         with suppress(SagaRolledBack):
             async with block:

@@ -37,7 +37,7 @@ from countermand import (
     read_only,
     transaction,
 )
-from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
+from countermand.agents.models.scripted import ScriptedModel
 from countermand.operations import Choice, Decision, decide
 from countermand.runtime.audit_log import log_location, open_records
 from countermand.saga import served_tools
@@ -364,17 +364,17 @@ def test_no_call_is_made_without_the_database(sagas: Countermand, desk: Desk, ad
 
 
 async def test_plans_teams_batches_and_own_workflows_share_it(sagas: Countermand) -> None:
-    calls = [ScriptCall(tool="make_once", args={"what": "hat"}), ScriptCall(tool="commit")]
-    model = ScriptedModel(steps=(*(ScriptStep(calls=(call,)) for call in calls), ScriptStep(say="Done.")))
+    model = ScriptedModel.calling("make_once", {"what": "hat"})
     team = Team(agents=(Agent(name="clerk", instructions="Make.", tools=("make_once",), model=model),))
     plan = Plan(steps=(PlannedStep(tool="make_once", args={"what": "hat"}),))
 
     async with Countermand(make_once, name="maker", settings=sagas.settings) as maker:
         assert [_repeats(await maker.arun_plan(plan)) for _ in range(2)] == [[False], [True]]
-        turn = maker.chat(team).say("A hat, please")
+        served = maker.serve(team.build(maker), name="team")
+        turn = maker.chat(served).say("A hat, please")
         assert _repeats(turn.saga) == [True]
         assert any(message.text.endswith(ALREADY_DONE) for message in turn.messages)
-        await maker.arun_batch(["A hat, please"], team=team)
+        await maker.arun_batch(["A hat, please"], graph=served)
         _commit(maker, Principal(), make_once, "hat")
 
         client = await maker.client()

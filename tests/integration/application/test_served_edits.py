@@ -1,4 +1,4 @@
-"""Editing a message of a conversation, with a served graph and with a team whose saga spans messages."""
+"""Editing a message of a conversation, also while a saga spans messages."""
 
 import operator
 import uuid
@@ -11,7 +11,7 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
 from countermand import Agent, Countermand, Team, irreversible
-from countermand.agents import TurnResult
+from countermand.agents import ServedGraph, TurnResult
 from countermand.agents.conversation.client import Chat, Editing, NotEditable
 from countermand.agents.conversation.state import Say
 from countermand.saga.policy.approvals import decide_approval
@@ -40,12 +40,12 @@ async def own(sagas: Countermand, desk: Desk) -> AsyncGenerator[Countermand]:
         yield own
 
 
-async def chat_with(sagas: Countermand, team: Team, *texts: str) -> Chat:
+async def chat_with(sagas: Countermand, served: ServedGraph, *texts: str) -> Chat:
     session = uuid.uuid4().hex
     for text in texts:
-        await sagas.chat(team, session=session).asay(text)
+        await sagas.chat(served, session=session).asay(text)
     await settled_context(await sagas.client(), session)
-    return Chat(client=await sagas.client(), task_queue=sagas.task_queue, session=session, model="", team=team)
+    return Chat(client=await sagas.client(), task_queue=sagas.task_queue, session=session, model="", graph=served)
 
 
 async def edit(chat: Chat, turn: int, text: str, newest: int | None = None, key: str | None = None) -> TurnResult:
@@ -60,8 +60,8 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
         earlier = " | ".join(message.text for message in state["messages"][:-1:2])
         return {"messages": [AIMessage(f"{state['wishes']} {earlier}")], "wishes": [wish]}
 
-    team = own.serve(StateGraph(Trip).add_node(act).add_edge(START, "act").compile(), name="travel")
-    chat = await chat_with(own, team, "flight", "Rome", "Dear Ada", "taxi")
+    served = own.serve(StateGraph(Trip).add_node(act).add_edge(START, "act").compile(), name="travel")
+    chat = await chat_with(own, served, "flight", "Rome", "Dear Ada", "taxi")
 
     shown = [(effect.tool, bool(effect.undo)) for effect in (await Editing.read(chat, 2)).effects]
     assert shown == [("book", True), ("mail", False), ("book", True)]
@@ -91,9 +91,9 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
 async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, desk: Desk) -> None:
     clerk = Agent(name="clerk", instructions="Book.", tools=("book",), model=Obedient(script=()))
     team = Team(agents=(clerk,), keep_open=timedelta(hours=1))
-    chat = await chat_with(own, team, "book:flight", "book:Rome")
+    chat = await chat_with(own, own.serve(team.build(own), name="team"), "book:flight", "book:Rome")
 
-    assert (await edit(chat, 2, "book:Paris commit:")).ending == "committed"
+    assert (await edit(chat, 2, "book:Paris commit_transaction:")).ending == "committed"
 
     context = str(await settled_context(chat.client, chat.session))
     assert desk.booked == ["Paris"]

@@ -24,11 +24,11 @@ from countermand import (
     IdempotencyError,
     Policy,
     Principal,
-    Team,
     Trust,
     compensable,
     read_only,
 )
+from countermand.agents import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.servers.web.sagas import read_view
@@ -41,7 +41,7 @@ class Trip(MessagesState):
     last: NotRequired[set[str]]
 
 
-def serve(sagas: Countermand, graph: Any) -> Team:
+def serve(sagas: Countermand, graph: Any) -> ServedGraph:
     return sagas.serve(graph, name="travel")
 
 
@@ -71,17 +71,17 @@ async def decide(sagas: Countermand, chat: Conversation, *, granted: bool, reaso
 
 
 def test_a_conversation_keeps_its_messages_and_the_state_of_committed_turns(sagas: Countermand, desk: Desk) -> None:
-    team = serve(sagas, literal(desk))
-    chat = sagas.chat(team)
+    served = serve(sagas, literal(desk))
+    chat = sagas.chat(served)
 
-    turns = [chat.say("flight"), chat.say("hotel car"), sagas.chat(team, session=chat.session).say("taxi")]
+    turns = [chat.say("flight"), chat.say("hotel car"), sagas.chat(served, session=chat.session).say("taxi")]
 
     assert [turn.ending for turn in turns] == ["committed", "compensated", "committed"]
     assert desk.booked == ["flight", "taxi"]
     assert turns[2].text.startswith("['flight'] {'flight'} flight |")
     assert "Nothing remains in effect" in turns[2].text
     with pytest.raises(CountermandError, match="start a new one"):
-        sagas.chat(team, session=chat.session, principal=Principal(tenant="other")).say("taxi")
+        sagas.chat(served, session=chat.session, principal=Principal(tenant="other")).say("taxi")
 
 
 def test_a_graph_that_ends_on_a_call_answers_with_the_models_text(sagas: Countermand) -> None:
@@ -92,22 +92,22 @@ def test_a_graph_that_ends_on_a_call_answers_with_the_models_text(sagas: Counter
 
 
 async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> None:
-    team, key = serve(sagas, literal(desk)), uuid.uuid4().hex
+    served, key = serve(sagas, literal(desk)), uuid.uuid4().hex
 
     for _ in range(2):
-        lines = await sagas.arun_batch(["flight", {"text": "hotel car"}], idempotency_key=key, team=team)
+        lines = await sagas.arun_batch(["flight", {"text": "hotel car"}], idempotency_key=key, graph=served)
 
         assert [line.ending for line in lines] == ["committed", "compensated"]
         assert (sorted(desk.made), desk.booked) == (["flight", "hotel"], ["flight"])
     with pytest.raises(IdempotencyError):
-        await sagas.arun_batch(["taxi"], idempotency_key=key, team=team)
+        await sagas.arun_batch(["taxi"], idempotency_key=key, graph=served)
 
 
 def test_a_message_runs_once_for_its_key_unless_it_was_rolled_back(
     sagas: Countermand, desk: Desk, tmp_path: Path
 ) -> None:
-    team, ticket = serve(sagas, literal(desk)), tmp_path / "ticket.txt"
-    chat = sagas.chat(team, session=uuid.uuid4().hex)
+    served, ticket = serve(sagas, literal(desk)), tmp_path / "ticket.txt"
+    chat = sagas.chat(served, session=uuid.uuid4().hex)
     ticket.write_text("Oslo")
 
     assert [chat.say("hotel car", idempotency_key="order 1").turn for _ in range(2)] == [1, 2]
@@ -117,7 +117,7 @@ def test_a_message_runs_once_for_its_key_unless_it_was_rolled_back(
         with pytest.raises(IdempotencyError, match="order 2"):
             chat.say(text, files=files, idempotency_key="order 2")
     with pytest.raises(ValueError, match="pass session="):
-        sagas.chat(team).say("flight", idempotency_key="order 2")
+        sagas.chat(served).say("flight", idempotency_key="order 2")
 
 
 async def test_a_repeated_approval_does_not_approve_the_next_call(sagas: Countermand, desk: Desk) -> None:

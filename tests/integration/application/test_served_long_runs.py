@@ -10,7 +10,8 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
 
-from countermand import Countermand, KeepOpenMiddleware, Principal, Team
+from countermand import Countermand, KeepOpenMiddleware, Principal
+from countermand.agents import ServedGraph
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
 from tests.integration.application.test_long_runs import Bank
@@ -28,7 +29,7 @@ def count_runs(state: Counted, _runtime: object) -> dict[str, Any]:
     return {"runs": state.get("runs", 0) + 1}
 
 
-def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedelta(hours=1)) -> Team:
+def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedelta(hours=1)) -> ServedGraph:
     middleware: list[Any] = [KeepOpenMiddleware(), count_runs]
     agent: Any = create_agent(Obedient(script=()), tools, middleware=middleware)
     return sagas.serve(sagas.wrap(agent, keep_open=keep_open), name="travel")
@@ -42,13 +43,13 @@ def test_the_last_message_decides_about_all(
     sagas: Countermand, desk: Desk, last: str, user: str, commits: bool
 ) -> None:
     bank = Bank(outbox=True)
-    team = serve(sagas, desk.book, *bank.tools)
-    chat = sagas.chat(team, principal=Principal(user="ada"))
+    served = serve(sagas, desk.book, *bank.tools)
+    chat = sagas.chat(served, principal=Principal(user="ada"))
     for message in ("book:seat mail:a", "book:seat"):
         assert "Nothing is final yet" in chat.say(message).text
     assert (desk.booked, bank.log) == (["seat", "seat"], [])
 
-    turn = sagas.chat(team, session=chat.session, principal=Principal(user=user)).say(last)
+    turn = sagas.chat(served, session=chat.session, principal=Principal(user=user)).say(last)
 
     ended = ("committed", [], ["mail a"], {"runs": 3}) if commits else ("compensated", [1, 0], [], {})
     assert (turn.ending, desk.cancelled, bank.log, turn.thread.values) == ended
@@ -80,8 +81,8 @@ async def test_the_page_shows_a_pending_call_and_a_cancel_recalls_it(sagas: Coun
 
 async def test_a_line_neither_blocks_its_batch_nor_stays_open(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(poll_after=timedelta(seconds=0.1))
-    team, lines = serve(sagas, desk.book, *bank.tools), ["pay:a commit_transaction:", "book:hotel"]
-    batch = asyncio.create_task(sagas.arun_batch(lines, team=team, concurrency=1))
+    served, lines = serve(sagas, desk.book, *bank.tools), ["pay:a commit_transaction:", "book:hotel"]
+    batch = asyncio.create_task(sagas.arun_batch(lines, graph=served, concurrency=1))
 
     await until(lambda: asyncio.to_thread(lambda: desk.cancelled))
     bank.answer = {"receipt": 7}

@@ -27,7 +27,8 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, Policy, Principal, Team, Trust, read_only
+from countermand import Countermand, Policy, Principal, Trust, read_only
+from countermand.agents import ServedGraph
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
@@ -84,8 +85,8 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
     )
     turns: list[str] = []
 
-    async def is_cached_after_a_turn(worker: Countermand, team: Team) -> object:
-        result = await worker.chat(team, session=session, principal=Principal(user=session)).asay("hello")
+    async def is_cached_after_a_turn(worker: Countermand, served: ServedGraph) -> object:
+        result = await worker.chat(served, session=session, principal=Principal(user=session)).asay("hello")
         turns.append(result.saga.id)
         assert result.thread.values == {"shown": f"answer {len(turns)}"}
         assert (await settled_context(await worker.client(), session)).state == result.thread.values
@@ -94,9 +95,9 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
     async with Connection(valkey.url, PATIENT) as redis:
         for worker_no in range(1, 4):
             async with Countermand(name=session, settings=settings) as worker:
-                team = worker.serve(desk.agent(middleware=[count]), name="counter")
+                served = worker.serve(desk.agent(middleware=[count]), name="counter")
                 # One turn, unless the machine is so busy that the worker skips Redis.
-                await until(partial(is_cached_after_a_turn, worker, team))
+                await until(partial(is_cached_after_a_turn, worker, served))
                 await redis.redis.flushall() if worker_no == 1 else None
                 if worker_no == 3:
                     with (
@@ -123,8 +124,8 @@ def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk:
 
 
 def test_the_thread_of_a_line_expires_with_its_turn(sagas: Countermand, desk: Desk) -> None:
-    team = sagas.serve(desk.agent("book:flight"), name="travel")
-    (line,), chat = sagas.run_batch(["go"], team=team), sagas.chat(team)
+    served = sagas.serve(desk.agent("book:flight"), name="travel")
+    (line,), chat = sagas.run_batch(["go"], graph=served), sagas.chat(served)
     chat.say("go")
 
     with closing(open_checkpoints(sagas.settings)) as store:

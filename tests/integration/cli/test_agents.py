@@ -12,8 +12,7 @@ from countermand.tools.decorator import read_only
 
 WITHOUT_LIMITS = "agents: [{name: clerk, instructions: Charge., tools: [quote_order, authorize_payment]}]\n"
 WARNING = (
-    "clerk can call authorize_payment, which costs money, without a limit: set limits.authorize_payment for the agent, "
-    "or limits for the team"
+    "clerk can call authorize_payment, which costs money, without a limit: set one for the agent, the tool or the saga"
 )
 
 
@@ -39,11 +38,13 @@ def test_tools_that_cost_money_without_a_limit_cause_a_warning(
     assert capsys.readouterr().err == "".join(f"warning: {one}\n" for one in warnings)
 
 
-@pytest.mark.parametrize("team", ["order", "four"])
-def test_the_demo_teams_cause_no_warning(capsys: pytest.CaptureFixture[str], team: str) -> None:
-    assert main.run(["agents", "show", "--team", team, "--json"]) == 0
+def test_the_demo_has_four_agents_and_causes_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["agents", "show", "--json"]) == 0
 
-    assert json.loads(capsys.readouterr().out)["warnings"] == []
+    shown = json.loads(capsys.readouterr().out)
+    assert [agent["name"] for agent in shown["agents"]] == ["concierge", "billing", "infrastructure", "fulfilment"]
+    assert "concierge -.-> billing" in shown["diagram"]
+    assert shown["warnings"] == []
 
 
 class FeedAnimal(Frozen):

@@ -20,7 +20,6 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.telemetry.tracing import TracingPlugin
 from order_desk.client import providers_at
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.own_graphs import Scripted, chain, settings_for
 from tests.support.toolset import SHARED
@@ -72,14 +71,14 @@ async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: DemoEnv, e
     # The simulated providers, which run in this process, have traces of their own.
     spans = [span for span in exporter.get_finished_spans() if not is_of_a_provider(span)]
     parents = nested(spans)
-    agent = f"invoke_agent {ORDER_TEAM.entry.name}"
+    agent = f"invoke_agent {talk.chat.graph.name}"
     assert parents["POST /orders"] == ""
     assert parents[agent] == "POST /orders"
     assert parents["chat stub"] == parents["execute_tool reserve_stock"] == parents["undo reserve_stock"] == agent
     assert len({span.context.trace_id for span in spans if span.context}) == 1
     asked = next(span.attributes or {} for span in spans if span.name == "chat stub")
     assert (asked["gen_ai.agent.name"], asked["gen_ai.response.finish_reasons"]) == (
-        ORDER_TEAM.entry.name,
+        "order",
         ("complete",),
     )
     undone = [span.attributes or {} for span in spans if span.name.startswith("undo ")]

@@ -1,7 +1,6 @@
 """The manifests follow the schemas of Kubernetes, run commands that exist, and scale on the workers' queues."""
 
 from collections.abc import Iterator
-from datetime import timedelta
 
 import kubernetes_validate
 import pytest
@@ -10,7 +9,7 @@ from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand import Countermand
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.team.team import ServedGraph
+from countermand.agents.turn.served import queue_of_runs
 from countermand.cli.main import app
 from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 
@@ -77,6 +76,6 @@ def test_workers_scale_on_every_queue_that_they_serve() -> None:
     served = {
         chats,
         queue_of_swarms(chats),
-        ServedGraph(name="app.agent", task_queue=chats, lease=timedelta()).run_queue,
+        queue_of_runs(chats, "app.agent"),
     }
     assert {trigger.metadata.taskQueue for trigger in triggers} == served

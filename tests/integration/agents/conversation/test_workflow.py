@@ -16,9 +16,8 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.errors import CountermandError
-from countermand.testing.env import Talk
+from countermand.testing.env import SagaEnv, Talk
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 
@@ -121,7 +120,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: DemoE
 async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
     saga_env: DemoEnv, operation: str, effect: str
 ) -> None:
-    talk = saga_env.chat(team=ORDER_TEAM)
+    talk = saga_env.chat()
     fault = await saga_env.world.fault(operation, "slow", effect=effect, delay_s=1)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
@@ -224,4 +223,10 @@ async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_
 
 def test_a_session_can_not_have_a_reserved_name(temporal_local: Client) -> None:
     with pytest.raises(CountermandError, match="'recover' is reserved"):
-        Chat(client=temporal_local, task_queue="chats", session="recover", model="stub", team=ORDER_TEAM)
+        Chat(
+            client=temporal_local,
+            task_queue="chats",
+            session="recover",
+            model="stub",
+            graph=SagaEnv(temporal_local, "chats").serve(),
+        )

@@ -21,7 +21,6 @@ from countermand.saga import Cause, CauseKind
 from countermand.saga.model.reports import Compensation, Residual, StepReport
 from countermand.saga.model.types import Outcome
 from order_desk.payments import authorize_payment, capture_payment
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.toolset import SHARED
 
@@ -153,7 +152,7 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv)
     orders = [Line(number=n, id=f"l{n}", text=WORDS.replace("ada.ex", f"h{n}.ex")) for n in range(1, 4)]
     batch = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(batch, orders)
-    state = SwarmState(batch=ref, model="stub", team=ORDER_TEAM, options=saga_env.options, concurrency=1)
+    state = SwarmState(batch=ref, model="stub", graph=saga_env.serve(), options=saga_env.options, concurrency=1)
     await swarms.start(saga_env.client, batch, orders, state, task_queue=saga_env.task_queue)
     await swarms.handle_of(saga_env.client, batch).result()
     first = await read_report(saga_env.client, batch)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.team.team import ServedGraph
+from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import collect
 from countermand.runtime.embedded import use_servers

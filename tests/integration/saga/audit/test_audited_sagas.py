@@ -32,8 +32,8 @@ from countermand.testing.env import Talk
 from countermand.testing.servers import until
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
-from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, QUOTE, calls
+from tests.support.models.desks import PARTIAL_ORDERS, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
@@ -69,8 +69,7 @@ async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log_withou
     steps = [entry.tool for entry in entries if entry.kind == "step"]
     assert steps == [step.tool for step in result.saga.steps]
     verdicts = [entry for entry in entries if entry.kind == "verdict"]
-    assert [entry.tool for entry in verdicts if entry.step_no] == steps
-    assert [(entry.tool, entry.rule) for entry in verdicts if not entry.step_no] == [("commit", "builtin")]
+    assert [entry.tool for entry in verdicts] == steps
     assert len([entry for entry in entries if entry.kind == "outcome"]) == len(steps)
     assert all(entry.actor == "agent:order" for entry in entries if entry.kind == "decision")
     assert_verified(folder)
@@ -97,8 +96,8 @@ async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invente
 async def test_an_approval_is_in_the_log_with_the_person_who_decided(
     audited: DemoEnv, folder: Path, granted: bool
 ) -> None:
-    team = PARTIAL_ORDERS.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
-    turn = await audited.start_turn(ORDER_TEXT, team=team)
+    desk = order_desk(Policy(approvals={"authorize_payment": "always"}))
+    turn = await audited.start_turn(ORDER_TEXT, graph=desk)
     (request,) = await wait_for_approvals(turn)
     await decide_approval(audited.client, request.id, granted=granted, by="grace")
     report = (await turn.result()).saga
@@ -235,7 +234,7 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
         task_queue=audited.task_queue,
         session=audited.new_id(),
         model="cashier",
-        team=PARTIAL_ORDERS,
+        graph=audited.serve(PARTIAL_ORDERS),
     )
     result = await Talk(chat).say(ORDER_TEXT, confirmed=True)
 

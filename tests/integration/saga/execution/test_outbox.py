@@ -4,17 +4,18 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import Agent, PlannedStep, Policy, SagaState, Team
+from countermand import PlannedStep, Policy, SagaState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
-from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, awaited
 
 SERVED = SLOW_BANK
-TEAM = Team(agents=(Agent(name="desk", instructions="Go.", tools=tuple(SLOW_BANK)),))
+DESK = one_agent(*SLOW_BANK, "run_plan_script", of=SLOW_BANK)
 
 
 @pytest.mark.parametrize(
@@ -35,19 +36,22 @@ async def test_a_plan_that_mails_first(
     assert (report.state, BOOKS[report.id]) == (state, books)
 
 
-async def test_a_model_learns_of_the_queue_and_can_go_back(saga_env: SagaEnv, script: Callable[..., str]) -> None:
-    mails = [calls(("mail_later", {"what": what})) for what in "ab"]
-    model = script(mails[0], calls(("undo_to", {"step_no": 0})), mails[1], COMMIT, BYE)
-    turn = await saga_env.chat(model=model, team=TEAM).say("Go.")
+async def test_a_model_learns_of_the_queue_and_a_failed_script_leaves_nothing_in_it(
+    saga_env: SagaEnv, script: Callable[..., str]
+) -> None:
+    failing = calls(("run_plan_script", {"script": "mail_later(what='b')\nbook_item(what='car')"}))
+    corrected = calls(("run_plan_script", {"script": "book_item(what='room')"}))
+    model = script(calls(("mail_later", {"what": "a"})), failing, corrected, BYE)
+    turn = await saga_env.chat(model=model, graph=DESK).say("Go.")
 
     assert '"queued"' in turn.messages[1].text
-    assert BOOKS[turn.saga.id].mails == ["b"]
+    assert BOOKS[turn.saga.id] == Books(booked=["room"], mails=["a"])
 
 
 async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, script: Callable[..., str]) -> None:
     mails = calls(("mail_later", {"what": "a"}), ("mail_now", {"what": "b"}))
-    team = TEAM.model_copy(update={"policy": Policy(approvals={"book_item": "always"})})
-    turn = await saga_env.start_turn("Go.", model=script(mails, calls(("book_item", {"what": "room"}))), team=team)
+    desk = one_agent(*SLOW_BANK, policy=Policy(approvals={"book_item": "always"}), of=SLOW_BANK)
+    turn = await saga_env.start_turn("Go.", model=script(mails, calls(("book_item", {"what": "room"}))), graph=desk)
 
     async def asks() -> object:
         return (report := await read_report(saga_env.client, turn.id)) and report.approvals
@@ -64,8 +68,8 @@ async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, scri
 async def test_a_turn_that_is_cancelled_after_its_pivot_stops_and_needs_attention(
     saga_env: SagaEnv, script: Callable[..., str]
 ) -> None:
-    model = script(calls(("mail_now", {"what": "a"})), calls(("slow_transfer", {})), COMMIT, BYE)
-    turn = await saga_env.start_turn("Go.", model=model, team=TEAM)
+    model = script(calls(("mail_now", {"what": "a"})), calls(("slow_transfer", {})), BYE)
+    turn = await saga_env.start_turn("Go.", model=model, graph=DESK)
 
     await awaited(saga_env.client, turn.id)
     await turn.cancel()

@@ -9,7 +9,7 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Agent, Pending, PlannedStep, SagaReport, SagaState, StepContext, Team, Toolset, compensable
+from countermand import Pending, PlannedStep, SagaReport, SagaState, StepContext, Toolset, compensable
 from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
 from countermand.saga import CauseKind, PendingStep, PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
@@ -17,7 +17,8 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
-from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 
 
@@ -175,12 +176,11 @@ async def test_an_undo_is_sent_once_may_finish_late_and_may_fail_afterwards(saga
 
 
 async def test_going_back_waits_for_a_pending_undo(saga_env: SagaEnv, script: Callable[..., str]) -> None:
-    model = script(
-        calls(("blind_transfer", {"refund_within": "PT1H"})), calls(("undo_to", {"step_no": 0})), COMMIT, BYE
-    )
-    team = Team(agents=(Agent(name="desk", instructions="Go.", tools=("blind_transfer",)),))
-    turn = await saga_env.start_turn("Go.", model=model, team=team)
+    failing = calls(("run_plan_script", {"script": "blind_transfer(refund_within='PT1H')\nbook_item(what='car')"}))
+    corrected = calls(("run_plan_script", {"script": "book_item(what='room')"}))
+    desk = one_agent("blind_transfer", "book_item", "run_plan_script", of=SERVED)
+    turn = await saga_env.start_turn("Go.", model=script(failing, corrected, BYE), graph=desk)
     await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
     await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, status="done"))
 
-    assert ((await turn.result()).ending, BOOKS[turn.id].refunds) == ("no_effect", ["receipt 7"])
+    assert ((await turn.result()).ending, BOOKS[turn.id].refunds) == ("committed", ["receipt 7"])

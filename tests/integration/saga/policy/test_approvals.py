@@ -11,21 +11,20 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.team.team import Team
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
+from countermand.testing.env import SagaEnv
 from order_desk.client import providers_at
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import (
     BYE,
     CHARGE,
     CLUSTER,
-    COMMIT,
     KINDS,
     ORDER,
     QUOTE,
@@ -34,16 +33,17 @@ from tests.support.models.chat_orders import (
     TEXT,
     calls,
 )
+from tests.support.models.desks import order_desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
 
 
-def team_with_approvals(**policies: str) -> Team:
-    return ORDER_TEAM.model_copy(update={"policy": Policy(approvals=policies)})
+def desk_with_approvals(**policies: str) -> ChatGraph:
+    return order_desk(Policy(approvals=policies))
 
 
 async def test_a_granted_call_is_made_and_the_order_continues(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, graph=desk_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
     before = await saga_env.world.operations()
 
@@ -58,7 +58,7 @@ async def test_a_granted_call_is_made_and_the_order_continues(saga_env: DemoEnv)
 
 
 async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_the_reason(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, graph=desk_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     await decide_approval(saga_env.client, request.id, granted=False, by="grace", reason="over budget")
@@ -71,7 +71,7 @@ async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_
 
 @pytest.mark.parametrize(("policy", "asks"), [("above 18500", False), ("above 18499", True), ("never", False)])
 async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, policy: str, asks: bool) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(authorize_payment=policy))
+    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(authorize_payment=policy))
     if asks:
         (request,) = await wait_for_approvals(turn)
         await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -80,7 +80,7 @@ async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, pol
 
 
 async def test_a_second_decision_returns_the_first_one(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     first = await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -92,7 +92,7 @@ async def test_a_second_decision_returns_the_first_one(saga_env: DemoEnv) -> Non
 
 
 async def test_a_decision_for_other_arguments_is_refused(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, graph=desk_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     with pytest.raises(NotApprovable, match="the tool or the arguments differ"):
@@ -104,7 +104,7 @@ async def test_a_decision_for_other_arguments_is_refused(saga_env: DemoEnv) -> N
 
 
 async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(capture_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(capture_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     await turn.cancel(reason="the customer left")
@@ -122,7 +122,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
     request = TurnInput(
         text=TEXT,
         model="cashier",
-        team=team_with_approvals(authorize_payment="always"),
+        graph=saga_env.serve(desk_with_approvals(authorize_payment="always")),
         confirmed=True,
         options=options,
     )
@@ -140,9 +140,14 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
 
 
 async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
+    desk = order_desk(Policy(approvals={"authorize_payment": "always"}, four_eyes=True))
     order = TurnInput(
-        text=TEXT, model="cashier", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
+        text=TEXT,
+        model="cashier",
+        graph=saga_env.serve(desk),
+        confirmed=True,
+        principal=Principal(user="ada"),
+        options=saga_env.options,
     )
     turn = await saga_env.client.start_workflow(
         GraphTurn.run, order, id=saga_env.new_id(), task_queue=saga_env.task_queue
@@ -157,8 +162,8 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -
 
 
 async def test_four_eyes_need_a_known_sender(saga_env: DemoEnv) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
-    result = await (await saga_env.start_turn(TEXT, team=team)).result()
+    desk = order_desk(Policy(approvals={"authorize_payment": "always"}, four_eyes=True))
+    result = await (await saga_env.start_turn(TEXT, graph=desk)).result()
 
     assert "the user is unknown" in result.text
     assert await saga_env.world.active_effects() == []
@@ -166,10 +171,8 @@ async def test_four_eyes_need_a_known_sender(saga_env: DemoEnv) -> None:
 
 async def test_an_approval_request_expires(saga_env: DemoEnv) -> None:
     """On the real server: the time-skipping one loses a turn whose run ends as it is cancelled (sdk-java 2391)."""
-    team = ORDER_TEAM.model_copy(
-        update={"policy": Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(seconds=1))}
-    )
-    result = await (await saga_env.start_turn(TEXT, team=team)).result()
+    desk = order_desk(Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(seconds=1)))
+    result = await (await saga_env.start_turn(TEXT, graph=desk)).result()
 
     assert result.saga.state is SagaState.COMPENSATED
     assert "the approval expired" in result.text
@@ -182,8 +185,8 @@ async def test_two_requests_of_one_message_are_decided_separately(
 ) -> None:
     balancer: tuple[str, JsonObject] = ("create_load_balancer", {"cluster_id": "{{provision_cluster.cluster_id}}"})
     quote = ("quote_order", ORDER)
-    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, calls(balancer, quote, balancer), COMMIT, BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, team=team_with_approvals(create_load_balancer="always"))
+    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, calls(balancer, quote, balancer), BYE)
+    turn = await saga_env.start_turn(TEXT, model=model, graph=desk_with_approvals(create_load_balancer="always"))
     first, second = await wait_for_approvals(turn, 2)
 
     await asyncio.gather(
@@ -200,7 +203,8 @@ async def test_two_requests_of_one_message_are_decided_separately(
 
 async def test_an_approval_request_survives_its_worker(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    order = TurnInput(text=TEXT, model="cashier", team=team_with_approvals(authorize_payment="always"), confirmed=True)
+    served = SagaEnv(temporal_local, queue).serve(desk_with_approvals(authorize_payment="always"))
+    order = TurnInput(text=TEXT, model="cashier", graph=served, confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
         await wait_for_approvals(turn)
@@ -222,7 +226,7 @@ async def test_without_an_approval_an_irreversible_call_is_not_made(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(QUOTE, calls(("send_confirmation", QUOTED)), BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, team=team_with_approvals(send_confirmation="irreversible"))
+    turn = await saga_env.start_turn(TEXT, model=model, graph=desk_with_approvals(send_confirmation="irreversible"))
     (request,) = await wait_for_approvals(turn)
 
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")

@@ -1,27 +1,27 @@
 """A dry run returns the complete plan, and has no effect."""
 
 from countermand import Policy
-from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.calls import simulated_result
-from order_desk.teams import FOUR_AGENTS
+from order_desk.agents import POLICY, desk
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import TEXT
 
 
-async def planned(env: DemoEnv, team: Team) -> TurnResult:
-    turn = TurnInput(text=TEXT, model="stub", team=team, confirmed=True, dry_run=True, options=env.options)
+async def planned(env: DemoEnv, policy: Policy = POLICY) -> TurnResult:
+    served = env.serve(desk).model_copy(update={"policy": policy})
+    turn = TurnInput(text=TEXT, model="stub", graph=served, confirmed=True, dry_run=True, options=env.options)
     return await env.client.execute_workflow(GraphTurn.run, turn, id=env.new_id(), task_queue=env.task_queue)
 
 
 async def test_a_dry_run_lists_every_step_without_effect(saga_env: DemoEnv) -> None:
-    result = await planned(saga_env, FOUR_AGENTS)
+    result = await planned(saga_env)
 
     assert [(line.agent, line.tool) for line in result.plan] == [
+        ("concierge", "reserve_stock"),
         ("billing", "authorize_payment"),
-        ("infrastructure", "reserve_stock"),
         ("infrastructure", "provision_cluster"),
         ("infrastructure", "create_load_balancer"),
         ("infrastructure", "create_load_balancer"),
@@ -33,11 +33,9 @@ async def test_a_dry_run_lists_every_step_without_effect(saga_env: DemoEnv) -> N
 
 
 async def test_a_dry_run_shows_prices_undos_approvals_and_the_point_of_no_return(saga_env: DemoEnv) -> None:
-    result = await planned(
-        saga_env, FOUR_AGENTS.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
-    )
+    result = await planned(saga_env, Policy(approvals={"capture_payment": "always"}))
 
-    charge, capture, mail = (result.plan[place] for place in (0, 6, 7))
+    charge, capture, mail = (result.plan[place] for place in (1, 6, 7))
     assert str(charge.price) == "185.00 USD"
     assert charge.undo == "Void the authorization, or refund the payment if it has been captured since."
     assert capture.asks == "approval.always"

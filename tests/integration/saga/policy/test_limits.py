@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from countermand import Limits, Policy, SagaState
-from countermand.agents.team.team import Agent, Team
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.turn.ending import Ending
 from countermand.saga.model.ids import LIMITS, RECOVER
 from countermand.saga.model.policy import Limit, Money
@@ -23,16 +23,25 @@ from countermand.saga.policy.daily_limits import (
 )
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
+from countermand.testing import ScriptStep
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
-from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
+from tests.support.models.desks import PARTIAL_ORDERS, one_agent, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
 
 
-def team_with_limits(**limits: Limit) -> Team:
-    return ORDER_TEAM.model_copy(update={"policy": Policy(limits=Limits.model_validate(limits))})
+def desk_with_limits(**limits: Limit) -> ChatGraph:
+    return order_desk(Policy(limits=Limits.model_validate(limits)))
+
+
+SCRIPTING = ("quote_order", "reserve_stock", "authorize_payment", "provision_cluster", "run_plan_script")
+
+
+def by_script(lines: str) -> ScriptStep:
+    """Calls for the last quote. If one fails, the saga goes back to where the script began."""
+    return calls(("run_plan_script", {"script": "quote = '{{quote_order.quote_id}}'\n" + lines}))
 
 
 def usd(amount: int) -> Limit:
@@ -58,7 +67,7 @@ async def test_an_order_above_a_limit_is_refused_with_the_reason(
     saga_env: DemoEnv, limits: dict[str, Limit], why: str
 ) -> None:
     tenant = saga_env.task_queue
-    result = await (await saga_env.start_turn(TEXT, team=team_with_limits(**limits), tenant=tenant)).result()
+    result = await (await saga_env.start_turn(TEXT, graph=desk_with_limits(**limits), tenant=tenant)).result()
 
     assert why in result.text
     assert any(verdict.rule.startswith("limit.") and verdict.verdict == "refused" for verdict in result.verdicts)
@@ -78,15 +87,15 @@ async def test_a_reservation_long_after_its_day_is_refused(
 
 
 async def test_an_order_within_its_limits_is_placed(saga_env: DemoEnv) -> None:
-    limits = team_with_limits(saga=usd(18500), session=usd(18500), day=usd(18500))
-    result = await (await saga_env.start_turn(TEXT, team=limits, tenant=saga_env.task_queue)).result()
+    limits = desk_with_limits(saga=usd(18500), session=usd(18500), day=usd(18500))
+    result = await (await saga_env.start_turn(TEXT, graph=limits, tenant=saga_env.task_queue)).result()
 
     assert result.saga.state is SagaState.COMMITTED
     assert await active_kinds(saga_env) == KINDS
 
 
 async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier", team=team_with_limits(session=Limit(count=1)))
+    talk = saga_env.chat(model="cashier", graph=desk_with_limits(session=Limit(count=1)))
 
     first = await talk.say(TEXT, confirmed=True)
     second = await talk.say(TEXT, confirmed=True)
@@ -98,9 +107,9 @@ async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEn
 
 async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full: bool) -> None:
     allowed, ordered = (10, 50) if full else (2, 5)
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=allowed))
+    tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=allowed))
     texts = [TEXT.replace("ada.example.dev", f"host-{number}.example.dev") for number in range(ordered)]
-    turns = [await saga_env.start_turn(text, model="cashier", team=team, tenant=tenant) for text in texts]
+    turns = [await saga_env.start_turn(text, model="cashier", graph=desk, tenant=tenant) for text in texts]
     results = await asyncio.gather(*(turn.result() for turn in turns))
 
     assert await active_kinds(saga_env) == ["payment"] * allowed
@@ -111,22 +120,22 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
 
 
 async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> None:
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
+    tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     await saga_env.world.fault("payments.capture", "http_503")
-    failed = await (await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)).result()
+    failed = await (await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)).result()
     left = await count_reservations(saga_env, tenant)
     await saga_env.world.clear_faults()
 
-    placed = await (await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)).result()
+    placed = await (await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)).result()
 
     assert (failed.saga.state, left) == (SagaState.COMPENSATED, 0)
     assert placed.saga.state is SagaState.COMMITTED
 
 
 async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_env: DemoEnv) -> None:
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
+    tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     fault = await saga_env.world.fault("payments.capture", "hang")
-    turn = await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)
+    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)
     await until(lambda: saga_env.world.fired(fault))
     before = await count_reservations(saga_env, tenant)
 
@@ -140,9 +149,9 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
 
 async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
-    model = script(QUOTE, declined, CHARGE, COMMIT, BYE)
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team, tenant=tenant)).result()
+    model = script(QUOTE, declined, CHARGE, BYE)
+    tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk, tenant=tenant)).result()
 
     assert [step.tool for step in result.saga.steps].count("reserve_limit") == 1
     assert await active_kinds(saga_env) == ["payment"]
@@ -150,20 +159,20 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
 
 async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
+    tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     for payment in (declined, CHARGE):
-        turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, COMMIT, BYE), team=team, tenant=tenant)
+        turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, BYE), graph=desk, tenant=tenant)
         assert (await turn.result()).saga.state is SagaState.COMMITTED
 
     assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_a_released_reservation_is_not_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
-    back = calls(("undo_to", {"step_no": 1}))
-    model = script(QUOTE, declined, back, CHARGE, COMMIT, BYE)
-    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team, tenant=tenant)).result()
+    failing = by_script("authorize_payment(quote_id=quote, card_token='tok_decline')")
+    desk = one_agent(*SCRIPTING, policy=Policy(limits=Limits(day=Limit(count=1))))
+    tenant = saga_env.task_queue
+    model = script(QUOTE, failing, by_script("authorize_payment(quote_id=quote)"), BYE)
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk, tenant=tenant)).result()
 
     assert result.saga.state is SagaState.COMMITTED
     assert "payments.authorize" in await saga_env.world.operations()
@@ -198,11 +207,9 @@ async def test_a_day_with_more_purchases_than_a_payload_holds_counts_them_all(sa
 async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    team = ORDER_TEAM.model_copy(
-        update={"policy": Policy(limits=Limits(day=Limit(count=1)), approvals={"authorize_payment": "always"})}
-    )
+    desk = order_desk(Policy(limits=Limits(day=Limit(count=1)), approvals={"authorize_payment": "always"}))
     model = script(QUOTE, CHARGE, BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, team=team, tenant=saga_env.task_queue)
+    turn = await saga_env.start_turn(TEXT, model=model, graph=desk, tenant=saga_env.task_queue)
     (request,) = await wait_for_approvals(turn)
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
     result = await turn.result()
@@ -214,9 +221,9 @@ async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
 async def test_what_is_too_expensive_to_pay_for_is_not_provisioned_either(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, COMMIT, BYE)
-    team = team_with_limits(saga=usd(18499))
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team)).result()
+    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, BYE)
+    desk = desk_with_limits(saga=usd(18499))
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk)).result()
 
     refused = {one.tool: one.rule for one in result.verdicts if one.verdict == "refused"}
     assert refused == {"authorize_payment": "limit.saga", "provision_cluster": "unpaid"}
@@ -225,7 +232,7 @@ async def test_what_is_too_expensive_to_pay_for_is_not_provisioned_either(
 
 async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     result = await (
-        await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, COMMIT, BYE))
+        await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, BYE), graph=PARTIAL_ORDERS)
     ).result()
 
     assert [one.reason for one in result.verdicts if one.verdict == "refused"] == [
@@ -238,7 +245,7 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     of_cluster: JsonObject = {"cluster_id": "{{provision_cluster.cluster_id}}"}
-    model = script(QUOTE, CHARGE, CLUSTER, calls(*[("create_load_balancer", of_cluster)] * 4), COMMIT, BYE)
+    model = script(QUOTE, CHARGE, CLUSTER, calls(*[("create_load_balancer", of_cluster)] * 4), BYE)
     result = await (await saga_env.start_turn(TEXT, model=model)).result()
 
     outcomes = [step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"]
@@ -248,15 +255,17 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
 
 
 async def test_a_payment_that_was_undone_does_not_pay(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    model = script(QUOTE, CHARGE, calls(("undo_to", {"step_no": 1})), CLUSTER, COMMIT, BYE)
-    await (await saga_env.start_turn(TEXT, model=model)).result()
+    await saga_env.world.fault("inventory.reserve", "decline")
+    failing = by_script("authorize_payment(quote_id=quote)\nreserve_stock(quote_id=quote)")
+    model = script(QUOTE, failing, CLUSTER, BYE)
+    await (await saga_env.start_turn(TEXT, model=model, graph=one_agent(*SCRIPTING))).result()
 
-    assert await active_kinds(saga_env) == []
+    assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]
 
 
 async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"provision_cluster": "above 18499"})})
-    turn = await saga_env.start_turn(TEXT, model=script(QUOTE, CHARGE, CLUSTER, COMMIT, BYE), team=team)
+    desk = order_desk(Policy(approvals={"provision_cluster": "above 18499"}))
+    turn = await saga_env.start_turn(TEXT, model=script(QUOTE, CHARGE, CLUSTER, BYE), graph=desk)
 
     (request,) = await wait_for_approvals(turn)
 
@@ -280,9 +289,9 @@ def test_tools_of_one_purchase_count_once_and_repeated_calls_of_a_tool_count_eac
 async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_by_the_provider(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    clerk = Agent(name="clerk", instructions="Charge.", tools=("quote_order", "authorize_payment"))
-    model = script(QUOTE, CHARGE, CHARGE, COMMIT, BYE)
-    result = await (await saga_env.start_turn(TEXT, model=model, team=Team(agents=(clerk,)))).result()
+    clerk = one_agent("quote_order", "authorize_payment")
+    model = script(QUOTE, CHARGE, CHARGE, BYE)
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=clerk)).result()
 
     assert [step.outcome for step in result.saga.steps] == [Outcome.DONE, Outcome.DONE, Outcome.REFUSED]
     assert result.saga.state is SagaState.COMMITTED

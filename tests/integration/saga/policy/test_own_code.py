@@ -104,7 +104,7 @@ async def test_a_workflow_keeps_its_own_handlers_and_its_request_is_in_the_inbox
 
 async def test_a_call_its_probe_and_its_revocation_get_the_principal(entry_points: EntryPoints, account: str) -> None:
     job = Job(id=account, groups=in_turn(account, "debit", amount=UNANSWERED))
-    await entry_points.team(job)
+    await entry_points.chat(job)
 
     await revoke(
         entry_points.client, await entry_points.saga_id, by="grace", actor="operator:grace", reason="a mistake"

@@ -23,12 +23,12 @@ from order_desk.testing import DemoEnv
 from order_desk.world import catalogue
 from order_desk.world.control import State
 from order_desk.world.models.inventory import QuoteRequest
-from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, ORDER, QUOTE, RESERVE, calls
 
 Script = Callable[..., str]
-ABORT = calls(("abort", {"reason": "no"}))
+ABORT = calls(("abort_transaction", {"reason": "no"}))
 BALANCER = calls(("create_load_balancer", {"cluster_id": "{{provision_cluster.cluster_id}}"}))
-PLACED = (QUOTE, RESERVE, CHARGE, CLUSTER, BALANCER, COMMIT, BYE)
+PLACED = (QUOTE, RESERVE, CHARGE, CLUSTER, BALANCER, BYE)
 
 
 async def place(env: DemoEnv, model: str) -> dict[str, str]:
@@ -56,14 +56,14 @@ async def test_a_load_balancer_is_not_added_to_the_cluster_of_another_conversati
 ) -> None:
     alices = await place(saga_env, script(*PLACED))
     intrusion = calls(("create_load_balancer", {"cluster_id": alices["cluster"]}))
-    await (await saga_env.start_turn("One more", model=script(intrusion, COMMIT, BYE))).result()
+    await (await saga_env.start_turn("One more", model=script(intrusion, BYE))).result()
 
     assert len((await saga_env.world.state()).cloud.load_balancers) == 1
 
 
 async def test_the_next_turn_may_use_the_ids_of_the_last_one(saga_env: DemoEnv, script: Script) -> None:
     capture = calls(("capture_payment", {"payment_id": "{{authorize_payment.payment_id}}"}))
-    talk = saga_env.chat(model=script(*PLACED, capture, COMMIT, BYE))
+    talk = saga_env.chat(model=script(*PLACED, capture, BYE))
     await talk.say("An order", confirmed=True)
     result = await talk.say("Charge it now", confirmed=True)
 
@@ -127,7 +127,7 @@ Move = tuple[tuple[str, str, str], bool]
 
 moves: st.SearchStrategy[list[Move]] = st.lists(st.tuples(st.sampled_from(USES), st.booleans()), min_size=1, max_size=5)
 Plan = tuple[list[Move], tuple[ScriptStep, ...]]
-endings = st.sampled_from([(COMMIT, BYE), (ABORT,), (BYE, BYE)])
+endings = st.sampled_from([(BYE,), (ABORT, BYE)])
 
 
 def guess_ids(session: str, order: SagaReport) -> dict[str, str]:

@@ -12,7 +12,6 @@ from countermand.agents.conversation.client import SessionClosed
 from countermand.agents.swarm.client import SwarmConflict, start
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.packs import pack_of
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.steps import RecordedStep
@@ -110,7 +109,7 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
     lines = [Line(number=1, id="a", text="hello")]
     ref, pages = split_into_pages("b", lines)
-    batch = SwarmState(batch=ref, model="stub", team=pack_of(client).default_team())
+    batch = SwarmState(batch=ref, model="stub", graph=env.serve())
     run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
     async with build_worker(client, task_queue=env.task_queue):
         await store_pages(client, pages, task_queue=env.task_queue)

@@ -17,7 +17,7 @@ from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
-from tests.support.models.travel import PACK, TRAVEL
+from tests.support.models.travel import GRAPH, PACK
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve
 from tests.support.servers.web_shop import Shop
@@ -29,8 +29,8 @@ async def test_an_open_order_is_approved_and_stopped(
     shop: Shop, saga_env: SagaEnv, page_valkey: RedisServer, tmp_path: Path
 ) -> None:
     client, site = saga_env.client, shop.served.site
-    team = TRAVEL.model_copy(update={"policy": Policy(approvals={"book_item": "always"})})
-    template = replace(site.template, client=client, task_queue=saga_env.task_queue, team=team)
+    served = saga_env.serve(GRAPH).model_copy(update={"policy": Policy(approvals={"book_item": "always"})})
+    template = replace(site.template, client=client, task_queue=saga_env.task_queue, graph=served)
     async with (
         serve(replace(site, template=template)) as url,
         httpx2.AsyncClient(base_url=url, timeout=60, headers=shop.http.headers) as http,

@@ -12,14 +12,12 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
-    Agent,
     Countermand,
     KeepOpenMiddleware,
     Plan,
     PlannedStep,
     SagaReport,
     SagaRolledBack,
-    Team,
     Toolset,
     compensable,
 )
@@ -105,24 +103,15 @@ async def locks(sagas: Countermand, name: str) -> list[str]:
     return [name, holder.id, shard_of("seat:1A")]
 
 
-async def _two_messages(sagas: Countermand, team: Team, session: str, commit: str) -> list[str]:
-    chat = sagas.chat(team, session=session)
-    assert [(await chat.asay(text)).ending for text in ("book_item:flight", commit)] == ["open", "committed"]
+async def graph_messages(sagas: Countermand, session: str) -> list[str]:
+    chat = sagas.chat(sagas.serve(_agent(sagas), name="travel"), session=session)
+    texts = ("book_item:flight", "commit_transaction:")
+    assert [(await chat.asay(text)).ending for text in texts] == ["open", "committed"]
     await (handle := (await sagas.client()).get_workflow_handle(session)).signal("countermand.close")
     await handle.result()
-    return [f"{session}/s1", f"{session}/t1", f"{session}/t2", session]
-
-
-async def graph_messages(sagas: Countermand, name: str) -> list[str]:
-    return await _two_messages(sagas, sagas.serve(_agent(sagas), name="travel"), name, "commit_transaction:")
-
-
-async def team_messages(sagas: Countermand, name: str) -> list[str]:
-    desk = Agent(name="desk", instructions="Book.", tools=("book_item",), model=Obedient(script=()))
-    return await _two_messages(sagas, Team(agents=(desk,), keep_open=HOUR), name, "commit:")
+    return [f"{session}/s1", f"{session}/t1", f"{session}/t2", f"{session}/m1", f"{session}/m2", session]
 
 
 LONG_SAGAS: dict[str, Callable[[Countermand, str], Awaitable[list[str]]]] = {
-    make.__name__.replace("_", "-"): make
-    for make in (own_graph, outbox_revoked, pending, locks, graph_messages, team_messages)
+    make.__name__.replace("_", "-"): make for make in (own_graph, outbox_revoked, pending, locks, graph_messages)
 }

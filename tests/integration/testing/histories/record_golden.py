@@ -17,10 +17,10 @@ from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import servers
+from countermand.testing.env import SagaEnv
 from countermand.testing.histories.files import SagaHistories, export_histories
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
 from tests.integration.testing.histories.long_sagas import LONG_SAGAS, TOOLS
@@ -41,7 +41,7 @@ class Recorder:
 
     async def order(self, saga_id: str) -> None:
         """Start an order with the stub model."""
-        turn = TurnInput(text=ORDER, model="stub", team=ORDER_TEAM, confirmed=True)
+        turn = TurnInput(text=ORDER, model="stub", graph=SagaEnv(self.client, self.queue).serve(), confirmed=True)
         await self.client.start_workflow(GraphTurn.run, turn, id=saga_id, task_queue=self.queue)
 
     async def hold_stock(self, saga_id: str, *more: PlannedStep) -> None:

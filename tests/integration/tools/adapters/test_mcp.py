@@ -28,8 +28,8 @@ from countermand import (
     compensable,
     read_only,
 )
-from countermand.agents.team.team import Agent, Team
 from countermand.saga.model.reports import Compensation, StepReport
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel
 from countermand.tools import SagaTool, ToolDeclarationError
@@ -37,6 +37,7 @@ from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.own_graphs import GO, settings_for
 from tests.support.own_tools import as_error_message, in_own_tool
 from tests.support.served_tools import served
@@ -95,10 +96,10 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv
 
 
 async def test_a_team_that_aborts_undoes_its_call(adapted: DemoEnv, shop: Shop, script: Callable[..., str]) -> None:
-    team = Team(agents=(Agent(name="clerk", instructions="Do it.", tools=("charge",)),))
-    model = script(calls(("charge", {"amount": 7})), calls(("abort", {"reason": "no"})), BYE)
+    clerk = one_agent("charge", of=tools_of(adapted.client))
+    model = script(calls(("charge", {"amount": 7})), calls(("abort_transaction", {"reason": "no"})), BYE)
 
-    await (await adapted.start_turn("Do it", model=model, team=team)).result()
+    await (await adapted.start_turn("Do it", model=model, graph=clerk)).result()
 
     assert ([kind for _, kind in shop.ledger], shop.paid) == (["do", "undo"], {})
 

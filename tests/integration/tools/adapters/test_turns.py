@@ -1,6 +1,7 @@
 """Models call external tools: valid arguments pass unchanged, and a refusal does not affect earlier steps."""
 
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import cast
 
@@ -11,21 +12,20 @@ from pydantic import BaseModel, JsonValue, field_validator
 from temporalio.client import Client
 
 from countermand import SagaState, compensable
-from countermand.agents.conversation.client import TeamNotServed
-from countermand.agents.team.team import Agent, Team
-from countermand.agents.turn.messages import TurnResult
-from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.worker import build_worker
+from countermand.agents import ServedGraph
+from countermand.agents.conversation.client import ToolNotServed
+from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.saga import CauseKind
 from countermand.saga.model.options import Execution
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.testing import GraphTurn, Talk
 from countermand.tools.decorator import read_only
-from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.models import chat_orders
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.served_tools import served
-from tests.support.toolset import SHARED
 
 Script = Callable[..., str]
 TEXT: JsonObject = {"type": "string"}
@@ -45,7 +45,6 @@ SCHEMAS: dict[str, object] = {
     "f_name": {"properties": {"name": {"type": "string", "pattern": r"^\p{L}+$"}}},
     "f_refund": {"properties": {"original_key": TEXT, "idempotency_key": TEXT}, "required": ["original_key"]},
 }
-TEAM = Team(agents=(Agent(name="clerk", instructions="Do it.", tools=tuple(SCHEMAS)),))
 
 received: list[tuple[str, JsonObject]] = []
 """The calls that the external system received."""
@@ -74,7 +73,8 @@ async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[
 
 
 async def play(env: DemoEnv, model: str) -> TurnResult:
-    return await (await env.start_turn("Do it", model=model, team=TEAM)).result()
+    clerk = one_agent(*SCHEMAS, "look_up_name", of=Toolset(SERVED, tools_of(env.client)))
+    return await (await env.start_turn("Do it", model=model, graph=clerk)).result()
 
 
 def errors(result: TurnResult) -> list[str]:
@@ -97,7 +97,7 @@ CHARGE = calls(("f_charge", {"amount": 5}))
 async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
     desk: DemoEnv, script: Script, name: str, args: JsonObject, keyed: str | None
 ) -> None:
-    result = await play(desk, script(CHARGE, calls((name, args)), COMMIT, BYE))
+    result = await play(desk, script(CHARGE, calls((name, args)), BYE))
 
     assert errors(result) == []
     assert result.saga.state is SagaState.COMMITTED
@@ -124,7 +124,7 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
 async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_remain(
     desk: DemoEnv, script: Script, name: str, args: JsonObject, reason: str
 ) -> None:
-    result = await play(desk, script(CHARGE, calls((name, args)), COMMIT, BYE))
+    result = await play(desk, script(CHARGE, calls((name, args)), BYE))
 
     assert reason in errors(result)[0]
     assert [one.rule for one in result.verdicts if one.verdict == "refused"] == ["schema"]
@@ -133,7 +133,9 @@ async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_rem
 
 
 async def test_a_camel_cased_call_is_undone_by_its_key(desk: DemoEnv, script: Script) -> None:
-    result = await play(desk, script(calls(("f_camel", {"amount": 7})), calls(("abort", {"reason": "no"})), BYE))
+    result = await play(
+        desk, script(calls(("f_camel", {"amount": 7})), calls(("abort_transaction", {"reason": "no"})), BYE)
+    )
 
     key = result.saga.steps[0].key
     assert result.saga.state is SagaState.COMPENSATED
@@ -164,10 +166,7 @@ SERVED = Toolset(look_up_name)
 async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps_remain(
     desk: DemoEnv, script: Script
 ) -> None:
-    clerk = Agent(name="clerk", instructions="Do it.", tools=("f_charge", "look_up_name"))
-    wrong = calls(("look_up_name", {"name": "eve"}))
-    started = await desk.start_turn("Do it", model=script(CHARGE, wrong, COMMIT, BYE), team=Team(agents=(clerk,)))
-    result = await started.result()
+    result = await play(desk, script(CHARGE, calls(("look_up_name", {"name": "eve"})), BYE))
 
     assert errors(result) == [
         "not run: the arguments can't be checked: KeyError: 'eve'. Next, call look_up_name again, with name."
@@ -175,31 +174,29 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
     assert result.saga.state is SagaState.COMMITTED
 
 
-@pytest.fixture
-async def without_pack(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    """A worker without the external tools."""
-    host = temporal_local.service_client.config.target_host
-    client = await Client.connect(host, namespace=temporal_local.namespace, plugins=[CountermandPlugin(SHARED)])
-    async with providers_at(world.url), build_worker(client, task_queue="without-pack"):
-        yield DemoEnv(client=client, task_queue="without-pack", world=world)
+def with_unknown_tool(env: DemoEnv) -> ServedGraph:
+    """The default graph as a client describes it that has loaded another pack than the worker."""
+    served = env.serve()
+    return served.model_copy(update={"tools": (*served.tools, "wire_money")})
 
 
-@pytest.mark.usefixtures("desk")
-async def test_a_saga_with_a_tool_that_its_worker_does_not_serve_is_rejected_without_effect(
-    without_pack: DemoEnv, script: Script
-) -> None:
-    result = await play(without_pack, script(CHARGE, COMMIT, BYE))
+async def test_a_saga_with_a_tool_that_its_worker_does_not_serve_is_rejected_without_effect(saga_env: DemoEnv) -> None:
+    turn = TurnInput(text=chat_orders.TEXT, model="stub", graph=with_unknown_tool(saga_env), confirmed=True)
+
+    result = await saga_env.client.execute_workflow(
+        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
+    )
 
     assert result.saga.state is SagaState.COMPENSATED
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.INVALID
-    assert "unknown tool 'f_camel', 'f_charge', 'f_either'" in result.saga.cause.message
+    assert "unknown tool 'wire_money'" in result.saga.cause.message
     assert "COUNTERMAND_TOOLS=" in result.saga.cause.message
-    assert received == []
+    assert await saga_env.world.ledger() == []
 
 
-async def test_a_session_rejects_a_team_with_an_unknown_tool(saga_env: DemoEnv) -> None:
-    team = Team(agents=(Agent(name="clerk", instructions="Do it.", tools=("wire_money",)),))
+async def test_a_session_rejects_a_graph_with_an_unknown_tool(saga_env: DemoEnv) -> None:
+    talk = Talk(replace(saga_env.chat().chat, graph=with_unknown_tool(saga_env)))
 
-    with pytest.raises(TeamNotServed, match=r"unknown tool 'wire_money': load the pack .* COUNTERMAND_TOOLS="):
-        await saga_env.chat(team=team).say("Do it")
+    with pytest.raises(ToolNotServed, match=r"unknown tool 'wire_money': load the pack .* COUNTERMAND_TOOLS="):
+        await talk.say("Do it")

@@ -9,13 +9,13 @@ from temporalio.client import Client
 
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
-from countermand.agents.team.team import Agent, Team
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact
 from countermand.tools.decorator import read_only
 from order_desk.testing import WorldUnderTest
+from tests.support.models.desks import one_agent
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import Shared, worker
 
@@ -50,7 +50,7 @@ async def kept_city(call: StepContext, args: Asked) -> StoredCity:  # noqa: ARG0
 SERVED = Toolset(keep_city, kept_city)
 
 
-TEAM = Team(agents=(Agent(name="clerk", instructions="Store cities.", tools=("keep_city", "kept_city")),))
+CLERK = one_agent(*SERVED, of=SERVED)
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def tool_results(result: TurnResult) -> list[str]:
 
 async def test_a_stored_fact_can_be_read_in_later_turns_and_from_the_cache(shared: Shared, script: Script) -> None:
     model = script(ASKING, DONE, keeping("Bonn"), DONE, keeping("Bonn"), keeping("Ulm"), DONE, ASKING, DONE)
-    talk = shared.env.chat(model=model, team=TEAM)
+    talk = shared.env.chat(model=model, graph=CLERK)
 
     results_by_turn = [tool_results(await talk.say(f"turn {turn}")) for turn in range(4)]
 
@@ -94,7 +94,7 @@ async def test_a_stored_fact_can_be_read_in_later_turns_and_from_the_cache(share
 
 
 async def test_facts_can_be_stored_while_redis_is_down(shared: Shared, script: Script, valkey: RedisServer) -> None:
-    talk = shared.env.chat(model=script(keeping("Bonn"), DONE, ASKING, DONE), team=TEAM)
+    talk = shared.env.chat(model=script(keeping("Bonn"), DONE, ASKING, DONE), graph=CLERK)
     valkey.kill()
 
     await talk.say("I live in Bonn")
@@ -103,6 +103,6 @@ async def test_facts_can_be_stored_while_redis_is_down(shared: Shared, script: S
 
 
 async def test_a_call_without_a_session_cannot_store_facts(shared: Shared, script: Script) -> None:
-    turn = await shared.env.start_turn("I live in Bonn", model=script(keeping("Bonn"), DONE), team=TEAM)
+    turn = await shared.env.start_turn("I live in Bonn", model=script(keeping("Bonn"), DONE), graph=CLERK)
 
     assert tool_results(await turn.result()) == ["keep_city: facts need a session, and this call belongs to none"]

@@ -10,15 +10,10 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
 from order_desk.testing import DemoEnv
-from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, TEXT, calls
+from tests.support.models.desks import one_agent
 
 CALL = StepContext(saga_id="test", step_no=1, key="test:1")
-
-
-AGENT = PARTIAL_ORDERS.agents[0]
-SCRIPTING = AGENT.model_copy(update={"tools": (*AGENT.tools, "run_script", "run_plan_script")})
-TEAM = PARTIAL_ORDERS.model_copy(update={"agents": (SCRIPTING,)})
 
 PROPOSES_AN_ORDER: JsonObject = {
     "language": "python",
@@ -39,7 +34,9 @@ async def test_a_dry_run_neither_runs_a_script_nor_waits_for_its_approval(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(calls(("run_script", PROPOSES_AN_ORDER)), BYE)
-    turn = TurnInput(text=TEXT, model=model, team=TEAM, dry_run=True, options=saga_env.options)
+    turn = TurnInput(
+        text=TEXT, model=model, graph=saga_env.serve(one_agent("run_script")), dry_run=True, options=saga_env.options
+    )
 
     result = await saga_env.client.execute_workflow(
         GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue

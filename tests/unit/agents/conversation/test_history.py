@@ -6,41 +6,30 @@ from countermand.agents.context.messages import (
     MAX_CONVERSATION_BYTES,
     MAX_RESULT,
     Messages,
-    Notice,
     as_json,
-    as_notice,
     drop_oldest_turns,
-    find_instructions,
     from_json,
-    instruction_messages,
     result_message,
-    with_instruction_digests,
 )
-from countermand.agents.team.team import REMINDER
-from order_desk.teams import FOUR_AGENTS
 
 LONG = "x" * (MAX_CONVERSATION_BYTES // 3)
 
 
 def turn(name: str, text: str = LONG) -> list[AnyMessage]:
-    """A turn with a reminder, which is a human message but does not start a turn."""
-    reminder = as_notice(HumanMessage(REMINDER), Notice.REMINDER)
-    return [HumanMessage(f"{name} {text}"), AIMessage("done"), reminder, AIMessage(f"{name} is done")]
+    return [HumanMessage(f"{name} {text}"), AIMessage(f"{name} is done")]
 
 
 def test_a_short_conversation_is_not_shortened() -> None:
-    context = [*instruction_messages(FOUR_AGENTS), *turn("first", "short"), *turn("second", "short")]
+    context = [*turn("first", "short"), *turn("second", "short")]
 
     assert drop_oldest_turns(context) == context
 
 
-def test_the_oldest_turns_are_dropped_and_the_instructions_are_kept() -> None:
-    kept_text = instruction_messages(FOUR_AGENTS)
+def test_the_oldest_turns_are_dropped() -> None:
+    kept = drop_oldest_turns([*turn("first"), *turn("second"), *turn("third"), *turn("fourth")])
 
-    kept = drop_oldest_turns([*kept_text, *turn("first"), *turn("second"), *turn("third"), *turn("fourth")])
-
-    assert kept == [*kept_text, *turn("third"), *turn("fourth")]
-    assert len(Messages.dump_json(kept[len(kept_text) :])) <= MAX_CONVERSATION_BYTES
+    assert kept == [*turn("third"), *turn("fourth")]
+    assert len(Messages.dump_json(kept)) <= MAX_CONVERSATION_BYTES
     assert drop_oldest_turns(kept) == kept
 
 
@@ -67,23 +56,8 @@ def test_a_long_result_is_truncated(mails: list[str]) -> None:
         assert note == ("" if beginning == whole else f"(cut: it had {len(whole):,} characters)")
 
 
-def test_instructions_are_found_in_the_context_by_their_digests() -> None:
-    context = instruction_messages(FOUR_AGENTS)
-
-    referring = with_instruction_digests(FOUR_AGENTS).agents
-
-    assert all(agent.instructions.startswith("sha256:") for agent in referring)
-    assert [find_instructions(agent, context) for agent in referring] == [
-        one.instructions for one in FOUR_AGENTS.agents
-    ]
-
-
-def test_a_team_with_its_instructions_needs_no_context() -> None:
-    assert find_instructions(FOUR_AGENTS.entry, []) == FOUR_AGENTS.entry.instructions
-
-
 def test_a_message_is_stored_without_default_values_and_read_back_equal() -> None:
-    call = ToolCall(name="commit", args={}, id="c1", type="tool_call")
+    call = ToolCall(name="book", args={}, id="c1", type="tool_call")
     messages: list[AnyMessage] = [SystemMessage("be brief"), HumanMessage("hello"), AIMessage("", tool_calls=[call])]
 
     kept = as_json(messages)

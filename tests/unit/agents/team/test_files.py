@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from countermand.agents.packs import TeamInvalid, load_team, load_tools
-from countermand.cli.commands.agents import draw_handoffs
-from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
+from countermand import Team
+from countermand.agents.team.agent import TeamInvalid
+from tests.support.models.desks import built
 
 GOOD = """\
 agents:
@@ -17,17 +17,11 @@ approvals: {authorize_payment: above 50000}
 """
 
 
-def test_the_demo_teams_use_only_loaded_tools() -> None:
-    tools = load_tools()
-
-    assert (load_team("order", tools), load_team("four", tools)) == (ORDER_TEAM, FOUR_AGENTS)
-
-
 def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
     path = tmp_path / "team.yaml"
     path.write_text(GOOD)
 
-    team = load_team(str(path), load_tools())
+    team = Team.load(path)
 
     assert [agent.name for agent in team.agents] == ["front", "back"]
     assert team.policy.limits.day.count == 10
@@ -49,6 +43,8 @@ def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
             "the policy has a rule for send_confirmation, which no agent has",
         ),
         ("{count: 2}", "{count: -2}", "agents.1.limits.authorize_payment.count: Input should be greater than"),
+        ("limits: {day", "limits: {agents: {front: {quote_order: {count: 1}}}, day", "give each agent of a team its"),
+        ("approvals:", "parallel: true\napprovals:", "parallel: Extra inputs are not permitted"),
         ("instructions: Talk.", "instruction: Talk.", "agents.0.instructions: Field required"),
     ],
 )
@@ -57,19 +53,12 @@ def test_an_invalid_team_is_refused_in_one_line(tmp_path: Path, good: str, bad: 
     path.write_text(GOOD.replace(good, bad, 1))
 
     with pytest.raises(TeamInvalid) as caught:
-        load_team(str(path), load_tools())
+        built(Team.load(path))
 
     assert problem.format(path=path) in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_an_unknown_team_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(TeamInvalid, match=r"unknown team 'five': use order or four or .*a YAML file"):
-        load_team("five", load_tools())
-
-
-def test_the_graph_shows_the_handoffs() -> None:
-    graph = draw_handoffs(FOUR_AGENTS)
-
-    for edge in ("__start__ --> concierge", "concierge -.-> billing", "fulfilment -.-> concierge"):
-        assert edge in graph
+def test_a_missing_file_is_refused() -> None:
+    with pytest.raises(TeamInvalid, match="team five: there is no such file"):
+        Team.load("five")

@@ -11,13 +11,11 @@ from langchain_core.messages import (
 )
 from langchain_core.messages.ai import add_ai_message_chunks
 
-from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.team.team import REMINDER
 from order_desk.pack import DEMO
-from order_desk.teams import ORDER_TEAM
+from tests.support.models.desks import ORDER_AGENT
 from tests.support.models.stub_customer import StubCustomer
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
@@ -29,7 +27,6 @@ PLACING = [
     ["register_domain_route"],
     ["capture_payment"],
     ["send_confirmation"],
-    ["commit"],
 ]
 
 
@@ -66,7 +63,6 @@ def test_ids_come_from_tool_results() -> None:
         [("register_domain_route", {"hostname": "ada.example.dev", "load_balancer_ids": ["lb_5", "lb_6"]})],
         [("capture_payment", {"payment_id": "pay_3"})],
         [("send_confirmation", {"quote_id": "quo_1"})],
-        [("commit", {})],
     ]
     for expected in ("Placed: 1 medium in eu-west", "185.00 USD", "clu_4", "lb_5 and lb_6", "pay_3", "ada@example.com"):
         assert expected in turn.text
@@ -148,7 +144,7 @@ def test_the_same_words_after_a_placed_order_are_a_second_order() -> None:
 
     assert again.tools == [["quote_order"]]
     assert placed.tools == PLACING
-    assert placed.calls[0] == [("reserve_stock", {"quote_id": "quo_11"})]
+    assert placed.calls[0] == [("reserve_stock", {"quote_id": "quo_10"})]
 
 
 def test_a_complete_order_after_a_quote_starts_from_scratch() -> None:
@@ -166,7 +162,7 @@ def test_a_refused_step_ends_in_abort_with_the_reason(tool: str) -> None:
     turn = StubCustomer(confirmed=True, refuse={tool: "card_declined: ask for another card"}).say(ORDER)
 
     assert turn.calls[-2][0][0] == tool
-    assert turn.calls[-1] == [("abort", {"reason": "card_declined: ask for another card"})]
+    assert turn.calls[-1] == [("abort_transaction", {"reason": "card_declined: ask for another card"})]
 
 
 def test_one_refused_call_among_several_in_a_message_ends_in_abort_too() -> None:
@@ -179,7 +175,9 @@ def test_one_refused_call_among_several_in_a_message_ends_in_abort_too() -> None
     answered: list[BaseMessage] = [refused.model_copy(update={"status": "error", "content": "quota reached"}), done]
 
     reply = customer.think([*customer.messages[:at], *answered])
-    assert [(call["name"], call["args"]) for call in reply.tool_calls] == [("abort", {"reason": "quota reached"})]
+    assert [(call["name"], call["args"]) for call in reply.tool_calls] == [
+        ("abort_transaction", {"reason": "quota reached"})
+    ]
 
 
 def test_a_refused_quote_is_reported_as_text() -> None:
@@ -201,12 +199,12 @@ def test_after_a_rollback_an_order_is_quoted_again_before_it_is_placed(word: str
 
 
 @pytest.mark.parametrize("word", ["cancel the order I just placed", "please undo my last order", "take it back"])
-def test_a_placed_order_is_cancelled_and_the_cancellation_committed(word: str) -> None:
+def test_a_placed_order_is_cancelled(word: str) -> None:
     customer = StubCustomer(confirmed=True)
     customer.say(ORDER)
     turn = customer.say(word)
 
-    assert turn.calls == [[("revoke_transaction", {})], [("commit", {})]]
+    assert turn.calls == [[("revoke_transaction", {})]]
     assert "Your order is cancelled" in turn.text
 
 
@@ -219,7 +217,7 @@ def test_mentioning_an_order_does_not_cancel_it(word: str) -> None:
 
 
 def test_without_the_tool_the_stub_says_that_it_cannot_cancel_an_order() -> None:
-    customer = StubCustomer(confirmed=True, offered=("quote_order", "commit"))
+    customer = StubCustomer(confirmed=True, offered=("quote_order",))
 
     assert "can't cancel" in customer.say("cancel the order I just placed").text
 
@@ -244,13 +242,10 @@ def test_the_looping_persona_never_ends() -> None:
     assert StubCustomer("looping", confirmed=True).say(ORDER, thoughts=30).tools == [["quote_order"]] * 30
 
 
-def test_the_forgetful_persona_does_everything_but_commit() -> None:
-    customer = StubCustomer("forgetful", confirmed=True)
-    turn = customer.say(ORDER)
-    reminded = customer.think([*customer.messages, as_notice(HumanMessage(REMINDER), Notice.REMINDER)])
+def test_the_forgetful_persona_says_that_it_is_done_before_it_has_taken_the_payment() -> None:
+    turn = StubCustomer("forgetful", confirmed=True).say(ORDER)
 
-    assert turn.tools == [["quote_order"], *PLACING[:-1]]
-    assert reminded.tool_calls == []
+    assert (turn.tools, turn.text) == ([["quote_order"], *PLACING[:-2]], "All done, I think.")
 
 
 async def test_streamed_and_generated_replies_are_equal() -> None:
@@ -317,6 +312,6 @@ def test_an_unavailable_provider_is_reported_in_one_line(
 
 @pytest.mark.parametrize("text", ["yes " * 5_000, "1" * 10_000, "a@" * 5_000, "x." * 5_000, "eu-" * 5_000, "\0\x07é中"])
 def test_any_message_gets_a_reply(text: str) -> None:
-    prompt = [SystemMessage(ORDER_TEAM.entry.instructions), HumanMessage(text)]
+    prompt = [SystemMessage(ORDER_AGENT.instructions), HumanMessage(text)]
 
     assert resolve_model("stub", DEMO.models).invoke(prompt).text

@@ -88,7 +88,7 @@ def test_a_message_about_an_order_does_what_it_says(state: str, confirmed: bool,
     else:
         placed = confirmed and (another or not changed) and not asks_price(text)
         assert turn.quoted == [QuoteOrder.model_validate(wanted)]
-        assert ("commit" in called) is placed
+        assert ("send_confirmation" in called) is placed
         assert (
             another or [name for name in changed if f"{name.replace('_', ' ')} {wanted[name]}" not in turn.text] == []
         )
@@ -108,7 +108,7 @@ def test_changes_are_repeated_back_and_need_a_confirmation(field: str) -> None:
 
     assert (changed.tools, other.tools) == ([["quote_order"]], [])
     assert f"Changed: {field.replace('_', ' ')} {value}." in changed.text
-    assert [name for names in agreed.tools for name in names][-1] == "commit"
+    assert [name for names in agreed.tools for name in names][-1] == "send_confirmation"
 
 
 def test_changes_stay_unconfirmed_across_later_messages() -> None:

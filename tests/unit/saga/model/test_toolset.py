@@ -9,7 +9,6 @@ import pytest
 from countermand import Toolset
 from countermand.agents import Pack
 from countermand.saga.model.errors import ToolDeclarationError
-from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 from tests.support.providers.account_tools import CHARGES
 
 
@@ -24,12 +23,13 @@ def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
         Toolset(CHARGES["a"], replace(CHARGES["b"], name="refund_account", undo_name="other"))
 
 
-def test_a_pack_keeps_the_teams_of_its_members_after_its_own() -> None:
-    member = Pack(teams={"order": ORDER_TEAM})
+def test_a_pack_has_its_own_graph_or_else_that_of_its_first_member() -> None:
+    first = Pack(graph="first:agent")
 
-    assert list(Pack(member, member, teams={"four": FOUR_AGENTS}).teams) == ["four", "order"]
-    with pytest.raises(ToolDeclarationError, match="two different teams are named 'order'"):
-        Pack(member, teams={"order": FOUR_AGENTS})
+    assert Pack(Pack(), first, Pack(graph="second:agent")).graph == "first:agent"
+    assert Pack(first, graph="own:agent").graph == "own:agent"
+    with pytest.raises(ToolDeclarationError, match="name it as module:attribute"):
+        Pack(graph="agent")
 
 
 async def test_a_lifespan_is_entered_once_however_often_it_is_included() -> None:
