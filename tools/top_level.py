@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, cast
 
 T = TypeVar("T")
 
-_MODULES = sys.modules
+_MODULES = cast("dict[str, object]", sys.modules)
 """Kept here, because a workflow's sandbox replaces ``sys.modules``."""
 
 _MAIN_NAMES = ("__main__", "__mp_main__")

@@ -28,7 +28,7 @@ from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import SagaOptions, StepContext
+from countermand.saga.model.types import JsonObject, SagaOptions, StepContext
 from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
 from countermand.tools.langchain.saga_tool import Definition
 
@@ -176,8 +176,9 @@ class ToolActivities:
         info = activity.info()
         workflow_id = info.workflow_id or ""
         # One undo may serve several tools, so its input names the tool.
-        if name := activity.payload_converter().from_payload(given[0].payload, dict).get("tool"):
-            return self.tool_for(workflow_id, name)
+        fields: JsonObject = activity.payload_converter().from_payload(given[0].payload)
+        if "tool" in fields:
+            return self.tool_for(workflow_id, str(fields["tool"]))
         # The type of any other activity is its tool's name, perhaps with a suffix such as ``.probe``.
         without_suffix = info.activity_type.rpartition(".")[0]
         return self.tool_for(workflow_id, info.activity_type) or self.tool_for(workflow_id, without_suffix)

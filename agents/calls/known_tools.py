@@ -125,7 +125,7 @@ def tools_in(graph: Graph) -> dict[str, AnyTool]:
 def _search_modules() -> _Search:
     began = time.monotonic()
     counts = {name: namesakes.count(name) for name in namesakes.names()}
-    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, Pregel)))
+    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, ToolNode, Pregel)))
     # A script that calls ``uvicorn.run("app:api")`` runs twice, and it is the imported copy that serves.
     imported = {holder.file for holder in holders if holder.file and not holder.is_main}
     values = [

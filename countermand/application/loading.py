@@ -52,14 +52,14 @@ def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
     name = f"{module}.{attribute}"[-64:]
     if isinstance(graph, Countermand):
         return graph, None, name
-    is_held = not (inspect.isfunction(graph) or isinstance(graph, StateGraph))
+    named: object = graph
     if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
         graph = graph()
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
     if not hasattr(graph, "get_subgraphs"):
         raise CountermandError(f"{module}:{attribute} is not a graph, or a function without arguments that returns one")
     sagas = _application_of(graph, module)
-    if not is_held:
+    if graph is not named:
         # No module holds this graph, but it is built without arguments, so its tools belong to no request.
         new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
         sagas.add(*(tool for tool in new if not has_lifespan(tool)))

@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 import pytest
-from langchain.agents import create_agent
+from langgraph.prebuilt import ToolNode
 from typing_extensions import override
 
 from countermand import Countermand, Toolset, compensable
@@ -16,7 +16,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.declaring import declare_typed
 from countermand.tools.langchain.saga_tool import SagaTool
-from tests.support.own_graphs import Scripted, chain
+from tests.support.own_graphs import chain
 
 NewTool = Callable[[], SagaTool]
 Hold = Callable[..., None]
@@ -33,8 +33,11 @@ def new_tool() -> NewTool:
         def book(what: str) -> None:
             account.append(what)
 
+        def cancel(what: str) -> None:
+            account.remove(what)
+
         book.__name__ = name
-        return compensable(undo=lambda what: account.remove(what))(book)  # noqa: PLW0108 - the undo names its argument
+        return compensable(undo=cancel)(book)
 
     return make
 
@@ -57,7 +60,7 @@ def known() -> KnownTools:
 
 
 def agent_with(tool: SagaTool) -> Any:
-    return create_agent(Scripted(script=[]), [tool])
+    return chain(ToolNode([tool]))
 
 
 PLACES: dict[str, Callable[[SagaTool], object]] = {
