@@ -36,7 +36,6 @@ from countermand.saga.model.ids import RUN
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
-from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
@@ -201,7 +200,8 @@ class Transaction:
         self.served: Served | None = None
         self.recorder: Recorder | None = None
         self.save_reads: Work[None] | None = None
-        self._tools: dict[str, AnyTool] = {}
+        self._tools: dict[str, Definition] = {}
+        self._script_tools: set[str] = set()
         self._principal: Principal | None = None
         engine.transactions.add(self)
 
@@ -283,11 +283,11 @@ class Transaction:
         """Check before a step that its tool could be undone, and apply the options. Raises ``CountermandError``."""
         tool, policy = definition.tool, self.options.policy or Policy()
         for each in definition.script_tools:
+            self._script_tools.add(each.tool.name)
             self.prepare(each)
         if self.is_finished:
             raise NoTransaction(tool.name)
-        if self._tools.setdefault(tool.name, tool) is not tool:
-            raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
+        self._check_namesake(definition)
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
         # With budgets, a model call has started the saga, and not a thread that has found it again.
@@ -303,6 +303,19 @@ class Transaction:
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
         self.engine.activities.known.warn_if_unknown(tool)
+
+    def _check_namesake(self, definition: Definition) -> None:
+        """Refuse a second tool with the same name, unless it does not matter which of them the saga finds by that name.
+
+        It does not for the file tools of two folders, which share their undo and their probe.
+        """
+        tool = definition.tool
+        first = self._tools.setdefault(tool.name, definition)
+        if first.tool is tool:
+            return
+        is_called_by_name = tool.outbox or first.tool.outbox or tool.name in self._script_tools
+        if is_called_by_name or not definition.has_functions_of(first):
+            raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
 
     def apply_options(self) -> Principal:
         """Fix the principal and policy with which the saga starts, and return the principal.

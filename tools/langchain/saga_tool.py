@@ -67,6 +67,16 @@ class Definition:
     on_worker: bool = False
     script_tools: tuple["Definition", ...] = ()
 
+    def has_functions_of(self, other: "Definition") -> bool:
+        """Whether both were declared with the very same undo, probe, price and checks of ownership."""
+        if self.on_worker or other.on_worker:
+            # Such a tool may bring functions that its declaration does not list.
+            return False
+        own = self.declared
+        theirs = other.declared
+        has_same_trust = self.tool.trust == other.tool.trust
+        return has_same_trust and (own.undo, own.probe, own.cost) == (theirs.undo, theirs.probe, theirs.cost)
+
 
 @dataclass(frozen=True)
 class Invocation:

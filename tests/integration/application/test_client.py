@@ -16,7 +16,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
 from countermand.testing.servers import DEADLINE
-from tests.support.own_graphs import GO, THREAD, chain
+from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 LENT: list[str] = []
 
@@ -146,3 +146,17 @@ async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
     await temporal_local.get_workflow_handle(f"recover/{saga_id}").result()
 
     assert (sagas.lookup(saga_id).state, LENT) == ("compensated", [])
+
+
+def test_a_saga_refuses_a_namesake_with_another_undo(sagas: Countermand, desk: Desk) -> None:
+    other = Desk()
+
+    def book_at_both() -> None:
+        with sagas.transaction():
+            desk.book("flight")
+            other.book("hotel")
+
+    with pytest.raises(SagaRolledBack, match="two different tools"):
+        book_at_both()
+
+    assert (desk.booked, other.made) == ([], [])

@@ -150,7 +150,7 @@ settings = Settings(
 with Countermand(name="files", settings=settings, lease=timedelta(seconds=3)).transaction():
     writer(root)("a", "x"), writer(root)("new/b", "x"), os._exit(9)
 """
-    writer(root.parent / "another root")
+    sagas.add(writer(root.parent / "another root"))
 
     async def is_restored() -> bool:
         with suppress(FileNotFoundError):
