@@ -25,6 +25,7 @@ _CUT_OFF = "countermand_cut_off"
 """The only argument that is left to a call that must not run. A checkpoint keeps it, for any later process."""
 
 _AGAIN = "this call may be incomplete, and was not run: make it again"
+_NOT_JSON = "the arguments of a call in the model's answer were not valid JSON"
 _SAME_ID = "different calls of the model's answer had the same id"
 
 
@@ -62,6 +63,9 @@ class MalformedCalls:
             if not finish_of(answer, reason_expected=False).is_partial:
                 answer.response_metadata["finish_reason"] = FINISH_REASONS[finish]
             return self._disarm(answer, FINISH_DESCRIPTIONS[finish])
+        if any(call["id"] and self._tools.is_known(call["name"] or "") for call in answer.invalid_tool_calls):
+            # An agent would end at this answer, or leave the call without a result, which providers reject.
+            return self._disarm(answer, _NOT_JSON)
         self._drop_copies(answer)
         ids = [call["id"] for call in answer.tool_calls if call["id"]]
         if len(set(ids)) < len(ids):

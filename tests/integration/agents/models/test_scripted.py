@@ -177,5 +177,5 @@ async def test_a_call_without_valid_json_is_refused(saga_env: DemoEnv, script: C
     result = await turn.result()
 
     told = [message.text for message in result.messages if isinstance(message, ToolMessage)]
-    assert told[0].startswith("not run: the arguments are not valid JSON: Unterminated string")
+    assert "was not run: make it again" in told[0]
     assert result.text == "It is reserved."
