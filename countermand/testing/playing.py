@@ -21,6 +21,7 @@ from langchain_core.outputs import ChatGeneration, Generation
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command, StateSnapshot
+from pydantic import JsonValue
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.common import RawValue
@@ -36,6 +37,7 @@ from countermand.agents.serving.state import as_chat_graph
 from countermand.application.client import Countermand
 from countermand.application.loading import load_application
 from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.masking import SECRET, masked_for_file
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Frozen, JsonObject, Principal
 from countermand.saga.model.wording import as_one_line
@@ -49,6 +51,9 @@ T = TypeVar("T")
 
 _UNDO_ATTEMPTS = 3
 """An undo that fails this often has failed. A real saga would retry it for hours."""
+
+_STAND_IN = "secret_left_out"
+"""Takes the place of a masked argument, since the mask's brackets and spaces would fail the pattern of most tokens."""
 
 
 class NotRecorded(Exception):
@@ -110,6 +115,8 @@ class RecordedAnswers(BaseCache):
             if then.error is not None:
                 raise error_of(then.error)
             answer = self.replacements.in_answer(then.answer or {})
+        for call in answer.tool_calls:
+            call["args"] = {name: _with_stand_ins(value, name) for name, value in call["args"].items()}
         if answer.usage_metadata is None:
             # LangChain would add a usage with only a cost, which fails to serialize if a tool takes the graph's state.
             answer.usage_metadata = {"input_tokens": 0, "output_tokens": 0, "total_tokens": 0}
@@ -129,6 +136,17 @@ class RecordedAnswers(BaseCache):
         old, new = ("\n".join(message.text for message in call.after) for call in (then, now))
         other_calls = [message.call for message in then.after] != [message.call for message in now.after]
         return other_calls, then.node != now.node, old != new and not Replacements(self._volatile).learn(old, new)
+
+
+def _with_stand_ins(argument: JsonValue, name: str) -> JsonValue:
+    """Replace the masks in an argument by ``_STAND_IN``, where that is masked again, so that the calls still match."""
+    if isinstance(argument, dict):
+        return {field: _with_stand_ins(inner, field) for field, inner in argument.items()}
+    if isinstance(argument, list):
+        return [_with_stand_ins(item, name) for item in argument]
+    if argument == SECRET and masked_for_file(_STAND_IN, name) == SECRET:
+        return _STAND_IN
+    return argument
 
 
 def error_of(recorded: RecordedError) -> Exception:

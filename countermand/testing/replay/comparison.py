@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from countermand.agents.calls.recorder import ToolCall
 from countermand.saga.model.reports import SagaState
@@ -27,7 +28,7 @@ class Comparison:
 
     def first_difference(self) -> str:
         """Describe how the replay differs from the recorded run; an empty string if it does not."""
-        if wrong := self.wrong_ending():
+        if wrong := self._wrong_ending():
             return wrong
         if calls := next(self._different_calls(), None):
             return f"{calls}\nNow {self._ending()}. {RECORD_AGAIN}"
@@ -36,7 +37,16 @@ class Comparison:
         cause = f" ({self.then.cause})" if self.then.cause else ""
         return f"{self._ending()}, and was recorded as {self.then.state}{cause}. {RECORD_AGAIN}"
 
-    def wrong_ending(self) -> str:
+    def difference_up_to(self, step_no: int) -> str:
+        """As ``first_difference``, for a run that is meant to differ after the call of this step."""
+        # Which of several parallel calls were made before that step is a matter of chance.
+        if not self.player.has_parallel_writes:
+            for number, (old, new) in enumerate(islice(self._paired_steps(), step_no), start=1):
+                if not (old and new and self._is_same_call(old, new)):
+                    return f"step {number} differs:\n{diff_of(_call_of(old), _call_of(new))}\n{RECORD_AGAIN}"
+        return self._wrong_ending()
+
+    def _wrong_ending(self) -> str:
         """Say so if the saga has not reached the ``wanted`` state; otherwise an empty string."""
         if self.wanted in {None, self.now.state}:
             return ""
@@ -66,7 +76,7 @@ class Comparison:
             is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
             # A tool that is answered from the bundle makes none of its inner calls.
             if not is_made and all(map(self.player.real.includes_undeclared, call.inside)):
-                yield f"a call is no longer made:\n{diff_of({'tool': call.tool, 'args': call.args}, None)}"
+                yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"
 
     def _compared_part(self, step: BundledStep | None) -> JsonObject | None:
         if step is None:
@@ -95,3 +105,7 @@ class Comparison:
 
     def _is_same_call(self, old: BundledStep | ToolCall, new: BundledStep | ToolCall) -> bool:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
+
+
+def _call_of(call: BundledStep | ToolCall | None) -> JsonObject | None:
+    return None if call is None else {"tool": call.tool, "args": call.args}

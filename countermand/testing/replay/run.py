@@ -53,7 +53,7 @@ def replay_bundle(
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
         fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since
-            the run is then not compared with the bundle.
+            the run is compared with the bundle only up to the fault.
         volatile: A regular expression for arguments that change from run to run, such as today's date.
         context: The graph's runtime context, if the recorded JSON is not sufficient.
         record: Call the real model and tools instead, and replace the bundle. Ignored with a ``fault``.
@@ -173,8 +173,7 @@ class Replay:
         then = now if self._options.record else self._bundle
         comparison = Comparison(then, now, player, self._options.ending)
         if injector.target is not None:
-            # After a fault, the run is meant to differ.
-            return comparison.wrong_ending()
+            return comparison.difference_up_to(injector.target.call.step_no)
         if difference := self._unrecorded_call(player) or comparison.first_difference():
             return difference
         if self._options.fault:

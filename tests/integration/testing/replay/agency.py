@@ -13,6 +13,7 @@ from langchain_core.tools import BaseTool, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
+from pydantic import Field
 
 from countermand import Countermand, Frozen, Guarantees, StepContext, ToolRefused, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
@@ -22,6 +23,7 @@ Bug = Literal["raises", "empty", "wrong key"]
 
 class Wish(Frozen):
     item: str
+    card_token: str = Field(pattern=r"^\w+$")
 
 
 class Booking(Frozen):
@@ -85,10 +87,13 @@ def transfer_to_hotels(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]
     return Command(goto="hotels", graph=Command.PARENT, update={"messages": [*runtime.state["messages"], done]})
 
 
+CARD = {"card_token": "tok_visa"}
+"""A bundle masks it, and the typed tool requires a pattern of it."""
+
 SCRIPT = (
-    ScriptStep(calls=(ScriptCall(tool="book", args={"item": "flight"}),)),
+    ScriptStep(calls=(ScriptCall(tool="book", args={"item": "flight", **CARD}),)),
     ScriptStep(calls=(ScriptCall(tool="transfer_to_hotels"),)),
-    ScriptStep(calls=(ScriptCall(tool="book", args={"item": "hotel for {{book.booking_id}}"}),)),
+    ScriptStep(calls=(ScriptCall(tool="book", args={"item": "hotel for {{book.booking_id}}", **CARD}),)),
     ScriptStep(say="Done."),
 )
 

@@ -102,7 +102,7 @@ async def test_the_command_shows_the_steps_and_what_is_not_tested(
 
     assert await run(path) == 0
     text = capsys.readouterr().out
-    assert "1 book(item='flight'): done\n" in text
+    assert text.startswith("1 book(item='flight', ")
     assert "The saga ends as committed.\nNot tested: the code and the undos of book" in text
 
     assert await run(path, "--fault", "2", "--json") == 3

@@ -91,3 +91,13 @@ async def test_a_bundle_can_not_make_a_tool_run(sagas: Countermand, tmp_path: Pa
     replay_bundle(two_agents(sagas, book, reads=("*",)), forged)
 
     assert agency.requests == 2
+
+
+async def test_a_fault_does_not_hide_an_earlier_difference(sagas: Countermand) -> None:
+    graph = two_agents(sagas, Agency().plain_tool())
+    path = await recorded(sagas, graph, "A trip")
+    # The first occurrence is that in the steps.
+    path.write_text(path.read_text().replace('"item": "flight"', '"item": "train"', 1))
+
+    with pytest.raises(AssertionError, match=r'step 1 differs:(?s:.*)"train"'):
+        replay_bundle(graph, path, fault="book:kill", ending="compensated")
