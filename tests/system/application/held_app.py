@@ -21,7 +21,8 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from typing_extensions import override
 
-from countermand import Countermand, Execution, Guarantees, StepContext, Team, ToolRefused, compensable
+from countermand import Countermand, Execution, Guarantees, StepContext, ToolRefused, compensable
+from countermand.agents import ServedGraph
 from tests.support.own_graphs import Scripted
 
 KINDS = ("agent", "supervisor", "deep")
@@ -125,7 +126,7 @@ def _delegating(name: str, **more: str) -> Planner:
     return Planner(plan=plan)
 
 
-def serve_all(sagas: Countermand) -> dict[str, Team]:
+def serve_all(sagas: Countermand) -> dict[str, ServedGraph]:
     tools = [book, book_approved, book_probed, notify]
     clerk: Any = create_agent(Planner(plan=_bookings), tools)
 

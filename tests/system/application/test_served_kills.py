@@ -15,9 +15,8 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Countermand, Settings, Team
-from countermand.agents import TurnResult
-from countermand.agents.team.team import ServedGraph
+from countermand import Countermand, Settings
+from countermand.agents import ServedGraph, TurnResult
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
@@ -47,8 +46,8 @@ async def stop(*workers: asyncio.subprocess.Process) -> None:
         await worker.wait()
 
 
-def team_of(sagas: Countermand, kind: str) -> Team:
-    return Team(agents=(), graph=ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30)))
+def graph_of(sagas: Countermand, kind: str) -> ServedGraph:
+    return ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30))
 
 
 @asynccontextmanager
@@ -65,7 +64,7 @@ async def held(
             for kind in held_app.KINDS:
                 for point in points:
                     (place := folder / f"{kind}-{point}").mkdir()
-                    chat = sagas.chat(team_of(sagas, kind))
+                    chat = sagas.chat(graph_of(sagas, kind))
                     turn = asyncio.create_task(chat.asay(f"flight hotel:{place} {point}"))
                     order = orders[kind, point] = Order(place, chat.session, turn)
                     await until(lambda order=order: _is_held(client, order))
@@ -141,7 +140,7 @@ async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
     try:
         async with Countermand(name=name, settings=settings) as sagas:
             lines = [f"flight hotel:{folder} nowhere" for folder in folders]
-            batch = asyncio.create_task(sagas.arun_batch(lines, team=team_of(sagas, "supervisor"), concurrency=8))
+            batch = asyncio.create_task(sagas.arun_batch(lines, graph=graph_of(sagas, "supervisor"), concurrency=8))
             for place, share in enumerate((0.1, 0.5)):
                 await until(partial(have_booked, share), within=timedelta(minutes=5))
                 workers[place].send_signal(signal.SIGTERM)

@@ -8,7 +8,7 @@ from countermand.saga.model.types import Frozen
 
 
 class Order(StrEnum):
-    """Who chooses the order's steps: a fixed plan or an agent."""
+    """Who chooses the order's steps: a fixed plan or the demo's four agents."""
 
     PLAN = "plan"
     TURN = "turn of an agent"
@@ -132,13 +132,15 @@ def sample_cases() -> list[Case]:
     cases = all_cases()
     chosen: list[Case] = []
     for number, (disruption, phase) in enumerate(_SAMPLED_PHASE.items()):
-        plan = Order.TURN if disruption is Disruption.CUT_REDIS else Order.PLAN
-        mine = [case for case in cases if (case.plan, case.disruption, case.phase) == (plan, disruption, phase)]
-        # The stride and the number of moments are coprime, so all moments occur.
-        chosen += [mine[(number + place * 13) % len(mine)] for place in range(2)]
-    # Only its team's policy tells the recovery that this order is whole.
-    whole = Case(plan=Order.TURN, step=MAIL, phase=Phase.FORWARD, moment=Moment.AFTER, disruption=Disruption.TERMINATE)
-    return [*chosen, whole]
+        first = Order.TURN if disruption is Disruption.CUT_REDIS else Order.PLAN
+        second = Order.TURN if phase is Phase.FORWARD else Order.PLAN
+        for place, plan in enumerate((first, second)):
+            mine = [case for case in cases if (case.plan, case.disruption, case.phase) == (plan, disruption, phase)]
+            # The stride and the number of moments are coprime, so all moments occur.
+            chosen.append(mine[(number + place * 13) % len(mine)])
+    # Its mail is sent, and no graph is left to answer: the recovery must report every effect.
+    mailed = Case(plan=Order.TURN, step=MAIL, phase=Phase.FORWARD, moment=Moment.AFTER, disruption=Disruption.TERMINATE)
+    return [*chosen, mailed]
 
 
 def _cases() -> Iterator[Case]:

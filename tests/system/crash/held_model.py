@@ -15,7 +15,7 @@ from order_desk.stub.model import StubModel
 
 
 class HeldStub(StubModel):
-    """Stalls once, and creates the file ``held``. Its name is the number of results after which it stalls."""
+    """Stalls once, and creates the file ``held``. Its name is the number of steps after which it stalls."""
 
     held: Path
 
@@ -23,10 +23,10 @@ class HeldStub(StubModel):
     async def _astream(
         self, messages: list[BaseMessage], *args: Any, **kwargs: Any
     ) -> AsyncIterator[ChatGenerationChunk]:
-        results = sum(isinstance(message, ToolMessage) for message in messages)
+        steps = sum(isinstance(message, ToolMessage) and message.name in DEMO for message in messages)
         async for chunk in super()._astream(messages, *args, **kwargs):
             yield chunk
-            if results == int(self.held.name) and not self.held.exists():
+            if steps == int(self.held.name) and not self.held.exists():
                 self.held.touch()
                 await asyncio.Event().wait()
 

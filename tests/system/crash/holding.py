@@ -9,17 +9,23 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand import Plan, Team
+from countermand import Plan
+from countermand.agents import ServedGraph
+from countermand.agents.serving.state import describe_graph
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.testing.servers import DEADLINE, until
-from order_desk.teams import ORDER_TEAM
+from order_desk.agents import desk
+from order_desk.pack import DEMO
 from order_desk.world.faults import Fault
 from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed
+
+DESK = describe_graph(desk, DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+"""The demo's four agents, which the worker serves as the graph of its pack."""
 
 TIME_OUT = timedelta(seconds=4)
 """The run timeout of cases that test it; less than the HTTP timeout of the worker's client."""
@@ -75,11 +81,11 @@ async def begin(testbed: CrashTestbed, held: Held) -> None:
     await start_order(testbed, held)
 
 
-async def start_order(testbed: CrashTestbed, held: Held, *, team: Team = ORDER_TEAM, model: str = "stub") -> None:
+async def start_order(testbed: CrashTestbed, held: Held, *, graph: ServedGraph = DESK, model: str = "stub") -> None:
     """Start the order of a case."""
     case, hostname = held.case, f"{held.saga_id}.example.dev"
     text = f"a medium environment in eu-west for ada@example.com at {hostname}, two load balancers"
-    turn = TurnInput(text=text, model=model, team=team, session=held.saga_id, confirmed=True)
+    turn = TurnInput(text=text, model=model, graph=graph, session=held.saga_id, confirmed=True)
     given = Plan(steps=order_plan(hostname)) if case.plan is Order.PLAN else turn
     await testbed.client.start_workflow(
         PlannedSaga.__name__ if case.plan is Order.PLAN else GraphTurn.__name__,

@@ -10,7 +10,7 @@ from order_desk.pack import DEMO
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
 from tests.support.sagas.planned_orders import EFFECTS
-from tests.system.crash.cases import MAIL, Disruption, Order, Phase
+from tests.system.crash.cases import MAIL, SINGLE_ORDER, Disruption, Order, Phase
 from tests.system.crash.holding import Held, described
 from tests.system.crash.testbed import CrashTestbed
 
@@ -46,8 +46,8 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
     if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
         remains = {_step_key(one) for one in mine} - {_step_key(one) for one in mine if one.direction == "undo"}
-        # A turn does not continue after a reset, and its mail can't be undone.
-        is_expected = (held.case.plan, held.case.disruption, held.case.step) == (Order.TURN, Disruption.RESET, MAIL)
+        # A turn that is stopped does not continue, and its mail can't be undone.
+        is_expected = (held.case.plan, held.case.step) == (Order.TURN, MAIL) and held.case.disruption in SINGLE_ORDER
         if not is_expected:
             found.append(f"I10: it needs attention although all faults are removed: {left}, in effect: {active}")
         elif left != remains:

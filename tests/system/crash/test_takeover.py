@@ -1,4 +1,4 @@
-"""A team's turn outlives its worker (I16): another process continues it within seconds, wherever it was."""
+"""A turn of the demo's four agents outlives its worker (I16): another process continues it within seconds."""
 
 import asyncio
 import os
@@ -12,16 +12,14 @@ from random import Random
 
 import pytest
 
-from countermand import Policy
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.reports import SagaState
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from tests.support.commands import Commands
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
-from tests.system.crash.holding import Held, begin, start_order
+from tests.system.crash.holding import DESK, Held, begin, start_order
 from tests.system.crash.judge import violations
 from tests.system.crash.testbed import CrashTestbed
 
@@ -31,9 +29,7 @@ WITHIN_S = 10.0
 The rest is for a busy machine.
 """
 
-ASKING = ORDER_TEAM.model_copy(
-    update={"policy": Policy(all_or_none=ORDER_TEAM.policy.all_or_none, approvals={"capture_payment": "always"})}
-)
+ASKING = DESK.model_copy(update={"policy": DESK.policy.model_copy(update={"approvals": {"capture_payment": "always"}})})
 
 
 def order_at(step: int, phase: Phase = Phase.FORWARD, moment: Moment = Moment.BEFORE) -> Held:
@@ -71,7 +67,7 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
     ]
     for file, order in in_models.items():
         await start_order(testbed, order, model=f"held:{file}")
-    await start_order(testbed, in_approval, team=ASKING)
+    await start_order(testbed, in_approval, graph=ASKING)
 
     async def approvals() -> list[str]:
         report = await read_report(testbed.client, in_approval.saga_id)

@@ -118,7 +118,8 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
             }
         )
         worker = servers.worker(settings, proxied, folder)
-        worker.environment["PYTHONPATH"] = str(Path(__file__).parents[3])
+        root = Path(__file__).parents[3]
+        worker.environment["PYTHONPATH"] = os.pathsep.join(map(str, (root, root / "examples/order_desk/src")))
         stack.push_async_callback(worker.stop)
         testbed = CrashTestbed(
             temporal=temporal,

@@ -7,7 +7,7 @@ from temporalio.client import WorkflowHandle
 
 from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
 from countermand.agents.conversation.client import SessionBusy
-from countermand.agents.conversation.state import SessionInput, SessionStatus, TurnState
+from countermand.agents.conversation.state import MAX_TEXT, SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
 from countermand.testing.env import Talk
 from countermand.testing.servers import until
@@ -23,7 +23,7 @@ async def started(env: DemoEnv, *, turns_per_run: int) -> Talk:
     """A conversation whose workflow continues as new after ``turns_per_run`` turns."""
     talk = env.chat()
     start = SessionInput(
-        team=talk.chat.team, model=talk.chat.model, options=talk.chat.options, turns_per_run=turns_per_run
+        graph=talk.chat.graph, model=talk.chat.model, options=talk.chat.options, turns_per_run=turns_per_run
     )
     await env.client.start_workflow(ChatSession.run, start, id=talk.chat.session, task_queue=env.task_queue)
     return talk
@@ -133,3 +133,19 @@ async def test_histories_grow_with_the_conversation_and_stay_under_eight_times_i
     assert sizes[12] < 8 * said
     assert sizes[6] / sizes[3] == pytest.approx(2, rel=0.1)
     assert sizes[12] / sizes[6] == pytest.approx(2, rel=0.1)
+
+
+async def test_the_history_of_a_conversation_does_not_grow_with_the_size_of_its_messages(saga_env: DemoEnv) -> None:
+    async def history_bytes(words: str) -> int:
+        talk = saga_env.chat()
+        for turn in range(4):
+            await talk.say(f"hello, number {turn} {words}")
+        context = await settled_context(saga_env.client, talk.chat.session)
+        assert sum(words in str(message["content"]) for message in context.messages) == 4
+        history = await session_of(talk).fetch_history()
+        return sum(event.ByteSize() for event in history.events)
+
+    small = await history_bytes("x" * 1_500)
+    large = await history_bytes("x" * (MAX_TEXT - 100))
+
+    assert large == pytest.approx(small, rel=0.1)

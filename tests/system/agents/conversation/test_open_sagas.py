@@ -4,20 +4,20 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Team
 from countermand.agents import Ending
 from countermand.agents.conversation.client import TurnLost
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.testing.env import SagaEnv
 from tests.support.contexts import settled_context
-from tests.support.models.travel import DESK, PACK, TRAVEL
+from tests.support.models.desks import built
+from tests.support.models.travel import GRAPH, PACK, TRAVEL
 from tests.support.providers.slow_bank import BOOKS, Books
 
 SERVED = PACK
 
 
 async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat(team=TRAVEL)
+    talk = saga_env.chat(graph=GRAPH)
     flight, hotel = [await talk.say(f"mail_later:hi book_item:{what}") for what in ("flight", "hotel")]
     assert (hotel.ending, BOOKS[flight.saga.id].booked) == (Ending.OPEN, ["flight", "hotel"])
     assert "Without your reply by" in hotel.text
@@ -26,32 +26,33 @@ async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None
     assert BOOKS[flight.saga.id] == Books()
 
 
-async def test_an_agent_keeps_it_open_and_the_whole_can_be_revoked(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat(team=Team(agents=(DESK.model_copy(update={"keep_open": timedelta(hours=1)}),)))
+async def test_a_saga_of_several_messages_commits_and_can_be_revoked(saga_env: SagaEnv) -> None:
+    talk = saga_env.chat(graph=GRAPH)
     tickets = [
-        await talk.begin(text) for text in ("book_item:flight keep_open", "book_item:hotel commit", "book_item:x")
+        await talk.begin(text) for text in ("book_item:flight", "book_item:hotel commit_transaction", "book_item:x")
     ]
     turns = [await talk.chat.result(ticket) for ticket in tickets]
     assert [turn.ending for turn in turns] == [Ending.OPEN, Ending.COMMITTED, Ending.COMPENSATED]
     assert BOOKS[turns[0].saga.id].booked == ["flight", "hotel"]
 
-    await talk.say("revoke_transaction commit")
+    await talk.say("revoke_transaction commit_transaction")
     assert BOOKS[turns[0].saga.id] == Books()
 
 
 async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat(team=TRAVEL.model_copy(update={"keep_open": timedelta(seconds=0.2)}))
+    impatient = TRAVEL.model_copy(update={"keep_open": timedelta(seconds=0.2)})
+    talk = saga_env.chat(graph=built(impatient, PACK))
     saga_id = (await talk.say("book_item:flight")).saga.id
     await saga_env.client.get_workflow_handle(saga_id).result()
 
     context = await settled_context(saga_env.client, talk.chat.session)
     assert "Rolled back: no reply came by" in str(context.messages[-1])
     assert BOOKS[saga_id] == Books()
-    assert (await talk.say("commit")).ending is Ending.NO_EFFECT
+    assert (await talk.say("commit_transaction")).ending is Ending.NO_EFFECT
 
 
 async def test_stopping_a_later_turn_or_closing_the_session_undoes_all(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat(team=TRAVEL)
+    talk = saga_env.chat(graph=GRAPH)
     saga_id = (await talk.say("book_item:flight")).saga.id
     ticket = await talk.begin("slow_transfer")
     async for update in talk.chat.watch(ticket):
@@ -66,9 +67,9 @@ async def test_stopping_a_later_turn_or_closing_the_session_undoes_all(saga_env:
 
 
 async def test_a_message_for_a_terminated_saga_is_not_acted_on(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat(team=TRAVEL)
+    talk = saga_env.chat(graph=GRAPH)
     await saga_env.client.get_workflow_handle((await talk.say("book_item:flight")).saga.id).terminate()
 
     with pytest.raises(TurnLost):
-        await talk.say("commit")
-    assert (await talk.say("book_item:hotel commit")).ending is Ending.COMMITTED
+        await talk.say("commit_transaction")
+    assert (await talk.say("book_item:hotel commit_transaction")).ending is Ending.COMMITTED

@@ -12,7 +12,9 @@ from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport
 from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
-from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT
+from tests.support.contexts import settled_context
+from tests.support.models.chat_orders import BYE, CHARGE, MAIL, QUOTE, RESERVE, TEXT
+from tests.support.models.desks import PARTIAL_ORDERS
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 
@@ -21,7 +23,7 @@ Script = Callable[..., str]
 
 async def after_reset(env: DemoEnv, model: str, point: int) -> SagaReport:
     """Run a turn to its commit, and reset it to one of its workflow tasks."""
-    turn = await env.start_turn("An order", model=model)
+    turn = await env.start_turn("An order", model=model, graph=PARTIAL_ORDERS)
     assert (await turn.result()).saga.state is SagaState.COMMITTED
     points, run_id = await reset_points(env.client, turn.id)
     new = await reset(env.client, turn.id, run_id, points[point])
@@ -32,7 +34,7 @@ async def after_reset(env: DemoEnv, model: str, point: int) -> SagaReport:
 async def test_a_turn_that_is_reset_to_before_its_commit_is_undone(
     saga_env: DemoEnv, script: Script, point: int
 ) -> None:
-    saga = await after_reset(saga_env, script(QUOTE, RESERVE, CHARGE, COMMIT, BYE), point)
+    saga = await after_reset(saga_env, script(QUOTE, RESERVE, CHARGE, BYE), point)
 
     assert saga.state is SagaState.COMPENSATED
     assert saga.cause is not None
@@ -43,14 +45,14 @@ async def test_a_turn_that_is_reset_to_before_its_commit_is_undone(
 
 
 async def test_a_turn_that_is_reset_to_after_its_commit_stands(saga_env: DemoEnv, script: Script) -> None:
-    saga = await after_reset(saga_env, script(QUOTE, RESERVE, CHARGE, COMMIT, BYE), -1)
+    saga = await after_reset(saga_env, script(QUOTE, RESERVE, CHARGE, BYE), -1)
 
     assert saga.state is SagaState.COMMITTED
     assert await saga_env.world.operations() == ["inventory.reserve", "payments.authorize"]
 
 
 async def test_a_mail_that_was_sent_before_a_reset_needs_attention(saga_env: DemoEnv, script: Script) -> None:
-    saga = await after_reset(saga_env, script(QUOTE, RESERVE, MAIL, COMMIT, BYE), 4)
+    saga = await after_reset(saga_env, script(QUOTE, RESERVE, MAIL, BYE), 4)
 
     assert saga.state is SagaState.NEEDS_ATTENTION
     assert [residual.tool for residual in saga.residuals] == ["reserve_stock", "send_confirmation"]
@@ -65,9 +67,12 @@ async def test_a_session_that_is_reset_reads_the_results_of_its_turns(saga_env: 
     await reset(saga_env.client, session.id, run_id, points[0])
 
     async def knows() -> bool:
-        return (await session.query(ChatSession.context)).messages[-len(placed.messages) :] == as_json(placed.messages)
+        status = await session.query(ChatSession.status)
+        return status.context is not None
 
     await until(knows)
+    context = await settled_context(saga_env.client, session.id)
+    assert context.messages[-len(placed.messages) :] == as_json(placed.messages)
     repeated = await talk.say("yes", confirmed=True)
     assert repeated.turn == placed.turn + 1
     assert await active_kinds(saga_env) == sorted(EFFECTS)

@@ -67,11 +67,11 @@ def _calls(last: BaseMessage, prompt: str) -> list[tuple[str, JsonObject]]:
     if last.text == "order":
         return [("quote_order", ORDER)]
     if isinstance(last, ToolMessage) and last.name == "quote_order":
-        return [("reserve_stock", {"quote_id": re.findall(r'"quote_id":"(.+?)"', last.text)[0]}), ("commit", {})]
+        return [("reserve_stock", {"quote_id": re.findall(r'"quote_id":"(.+?)"', last.text)[0]})]
     if last.text == "read":
         return [("read_manual", {})]
     if last.text == "cancel":
-        return [("revoke_transaction", {"saga_id": re.findall(r"- (\S+): committed", prompt)[0]}), ("commit", {})]
+        return [("revoke_transaction", {"saga_id": re.findall(r"- (\S+): committed", prompt)[0]})]
     return []
 
 

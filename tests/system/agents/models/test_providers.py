@@ -8,24 +8,23 @@ import pytest
 from langchain_core.messages import AIMessageChunk, HumanMessage
 
 from countermand import SagaState
-from countermand.agents.models.answers import normalize_answer
 from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.team.team import tool_schemas
 from countermand.saga import CauseKind
 from countermand.saga.model.usage import ModelCost, Usage
+from order_desk.inventory import quote_order
 from order_desk.pack import DEMO
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
-from tests.support.models.chat_orders import KINDS, TEXT
+from tests.support.models.chat_orders import BYE, KINDS, TEXT
+from tests.support.models.desks import one_agent
 from tests.support.models.model_providers import model_at, use_provider
+from tests.support.providers.account_payments import PAYMENTS
 from tests.support.sagas.planned_orders import active_kinds
-from tests.support.toolset import SHARED
 
 PATHS = {"openai": "/v1/chat/completions", "anthropic": "/v1/messages", "ollama": "/api/chat"}
 
@@ -39,7 +38,7 @@ async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Provider]:
 
 async def streamed(name: str) -> AIMessageChunk:
     """A model's streamed answer to an order, merged."""
-    model = resolve_model(name, DEMO.models).bind_tools(tool_schemas(ORDER_TEAM.entry, ORDER_TEAM, SHARED))
+    model = resolve_model(name, DEMO.models).bind_tools([quote_order])
     whole: AIMessageChunk | None = None
     async for chunk in model.astream([HumanMessage(TEXT)]):
         assert isinstance(chunk, AIMessageChunk)
@@ -66,30 +65,26 @@ async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_answer_is_streamed_with_its_calls_and_its_usage(provider: Provider, kind: str) -> None:
     answer = await streamed(model_at(kind, provider))
-    normalized = normalize_answer(answer)
 
-    (call,) = normalized.message.tool_calls
+    (call,) = answer.tool_calls
     assert (call["name"], call["args"]["hostname"]) == ("quote_order", "ada.example.dev")
-    assert (normalized.invalid, usage_of(answer, kind, None)) == (
-        {},
-        Usage(requests=1, input_tokens=50, output_tokens=10),
-    )
+    assert usage_of(answer, kind, None) == Usage(requests=1, input_tokens=50, output_tokens=10)
     assert provider.requests[0].endswith(" stream")
 
 
 @pytest.mark.parametrize("kind", ["openai", "anthropic"])
-@pytest.mark.parametrize("args", ['{"plan": "medium", "region": "eu', "[1]", "{'plan': 'medium'}"])
-async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
-    monkeypatch: pytest.MonkeyPatch, kind: str, args: str
+@pytest.mark.parametrize("args", ['{"account": 7, "amount": 12', "[1]", "{'account': 7, 'amount': 12}"])
+async def test_a_call_whose_arguments_are_cut_off_in_a_stream_is_not_made(
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, kind: str, args: str
 ) -> None:
-    answers = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=args),))
-    async with serve_provider(ScriptedModel(steps=(answers,))) as served:
+    PAYMENTS.clear()
+    cut = ScriptStep(raw_calls=(RawCall(tool="pay_out", args=args),))
+    async with serve_provider(ScriptedModel(steps=(cut, BYE))) as served:
         use_provider(served, monkeypatch)
-        normalized = normalize_answer(await streamed(model_at(kind, served)))
+        result = await saga_env.chat(model=model_at(kind, served), graph=one_agent("pay_out")).say("Pay")
 
-    (call,) = normalized.message.tool_calls
-    assert (call["name"], call["args"]) == ("quote_order", {})
-    assert list(normalized.invalid) == [call["id"]]
+    assert served.requests[0].endswith(" stream")
+    assert (result.saga.steps, PAYMENTS) == ((), {})
 
 
 async def test_temporary_errors_are_retried_but_not_by_the_client(saga_env: DemoEnv, provider: Provider) -> None:

@@ -5,6 +5,7 @@ import uuid
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
 
@@ -15,9 +16,10 @@ from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
+from countermand.agents.turn.served import ServedGraph
 from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
-from tests.support.models.cashier import PARTIAL_ORDERS
+from tests.support.models.desks import PARTIAL_ORDERS
 
 ORDER_TEXT = "a small environment in eu-west for ada@example.com"
 
@@ -45,7 +47,7 @@ class NamedBatch:
             batch=ref,
             file=f"{self.id}.jsonl",
             model="cashier",
-            team=PARTIAL_ORDERS,
+            graph=self.env.serve(PARTIAL_ORDERS),
             options=self.env.options,
             concurrency=1 if stop_after else 2,
             lines_per_run=3,
@@ -222,7 +224,7 @@ def test_a_line_that_already_waits_for_a_retry_is_retried_once() -> None:
         {
             "batch": ref,
             "model": "stub",
-            "team": PARTIAL_ORDERS,
+            "graph": ServedGraph(name="desk", lease=timedelta(seconds=30)),
             "next": 2,
             "again": (1,),
             "ended": ended,

@@ -7,7 +7,7 @@ from countermand.agents.swarm.state import SwarmState, status_of
 from countermand.operations import Completion, complete
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
-from tests.support.models.travel import PACK, TRAVEL
+from tests.support.models.travel import GRAPH, PACK
 from tests.support.providers.slow_bank import awaited
 
 SERVED = PACK
@@ -16,9 +16,13 @@ SERVED = PACK
 async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:
     client, batch = saga_env.client, saga_env.task_queue
     calls = ["blind_transfer", *["book_item:room"] * 3]
-    lines = [Line(number=no, id=f"l{no}", text=f"{call} commit") for no, call in enumerate(calls, start=1)]
+    lines = [Line(number=no, id=f"l{no}", text=f"{call} commit_transaction") for no, call in enumerate(calls, start=1)]
     state = SwarmState(
-        batch=split_into_pages(batch, lines)[0], model="stub", team=TRAVEL, concurrency=1, lines_per_run=2
+        batch=split_into_pages(batch, lines)[0],
+        model="stub",
+        graph=saga_env.serve(GRAPH),
+        concurrency=1,
+        lines_per_run=2,
     )
     await swarms.start(client, batch, lines, state, task_queue=saga_env.task_queue)
 

@@ -27,7 +27,7 @@ from countermand.saga.model.ids import SWARM
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.support.models.cashier import PARTIAL_ORDERS
+from tests.support.models.desks import PARTIAL_ORDERS
 
 
 def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:
@@ -91,7 +91,8 @@ class Batch:
 def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(name, lines)
-    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "team": PARTIAL_ORDERS, "options": env.options}
+    graph = env.serve(PARTIAL_ORDERS)
+    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "graph": graph, "options": env.options}
     return Batch(env, name, lines, SwarmState.model_validate(defaults | settings))
 
 

@@ -11,6 +11,7 @@ from decimal import Decimal
 import pytest
 
 from countermand import Policy, SagaState
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.team import Team
 from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money
@@ -18,10 +19,10 @@ from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import Talk
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
+from tests.support.models.desks import ORDER_AGENT, built
 from tests.support.models.model_providers import model_at, use_provider
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
@@ -41,16 +42,14 @@ HELLO = "who are you?"
 """The model answers it with one call."""
 
 
-def team(**budgets: Budget) -> Team:
-    # An unexpected request expires, and fails its test.
-    soon = timedelta(minutes=1)
-    return ORDER_TEAM.model_copy(
-        update={"model_budgets": ModelBudgets(**budgets), "policy": Policy(approval_within=soon)}
-    )
+def desk(within: timedelta = timedelta(minutes=1), **budgets: Budget) -> ChatGraph:
+    """An agent with budgets. An unexpected request expires, and fails its test."""
+    policy = Policy(approval_within=within)
+    return built(Team(agents=(ORDER_AGENT,), policy=policy, model_budgets=ModelBudgets(**budgets)))
 
 
 async def test_an_order_continues_once_its_budget_is_extended(saga_env: DemoEnv, provider: Provider) -> None:
-    turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
+    turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), graph=desk(session=FIVE_CALLS))
     (request,) = await wait_for_approvals(turn)
     called = len(provider.requests)
 
@@ -69,7 +68,7 @@ async def test_an_order_continues_once_its_budget_is_extended(saga_env: DemoEnv,
 
 async def test_nothing_remains_of_an_order_whose_budget_is_not_extended(saga_env: DemoEnv, provider: Provider) -> None:
     turns = [
-        await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
+        await saga_env.start_turn(TEXT, model=model_at("openai", provider), graph=desk(session=FIVE_CALLS))
         for _ in range(2)
     ]
     (request,), _ = [await wait_for_approvals(turn) for turn in turns]
@@ -91,18 +90,18 @@ async def test_an_order_that_can_not_be_undone_is_completed_without_asking(
     saga_env: DemoEnv, provider: Provider
 ) -> None:
     until_mail = Budget(tokens=480)
-    turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=until_mail))
+    turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), graph=desk(session=until_mail))
     result = await turn.result()
 
     assert result.saga.state is SagaState.COMMITTED
-    assert (len(provider.requests), result.session_state.budget_used.tokens) == (10, 600)
+    assert (len(provider.requests), result.session_state.budget_used.tokens) == (9, 540)
 
 
 async def test_a_request_to_extend_a_budget_expires(saga_env: DemoEnv, provider: Provider) -> None:
     """On the real server: the time-skipping one loses a turn whose run ends as it is cancelled (sdk-java 2391)."""
-    hasty = team(session=FIVE_CALLS).model_copy(update={"policy": Policy(approval_within=timedelta(seconds=1))})
+    hasty = desk(within=timedelta(seconds=1), session=FIVE_CALLS)
 
-    result = await (await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=hasty)).result()
+    result = await (await saga_env.start_turn(TEXT, model=model_at("openai", provider), graph=hasty)).result()
 
     assert "is used up, and the approval expired" in result.text
     assert result.saga.state is SagaState.COMPENSATED
@@ -110,7 +109,7 @@ async def test_a_request_to_extend_a_budget_expires(saga_env: DemoEnv, provider:
 
 
 async def test_a_budget_of_a_session_covers_all_its_turns(saga_env: DemoEnv, provider: Provider) -> None:
-    talk = saga_env.chat(model=model_at("openai", provider), team=team(session=Budget(tokens=100)))
+    talk = saga_env.chat(model=model_at("openai", provider), graph=desk(session=Budget(tokens=100)))
     for _ in range(2):
         await talk.say(HELLO)
 
@@ -128,7 +127,7 @@ async def test_the_sessions_of_a_tenant_share_the_budget_of_a_day(saga_env: Demo
     def chat(tenant: str) -> Talk:
         return saga_env.chat(
             model=model_at("openai", provider),
-            team=team(day=Budget(tokens=100)),
+            graph=desk(day=Budget(tokens=100)),
             tenant=f"{saga_env.task_queue}{tenant}",
         )
 
@@ -147,7 +146,7 @@ async def test_the_sessions_of_a_tenant_share_the_budget_of_a_day(saga_env: Demo
 
 async def test_a_budget_in_money_needs_the_price_of_the_model(saga_env: DemoEnv, provider: Provider) -> None:
     model, budget = model_at("openai", provider), Budget(money=Money(amount=100, currency="usd"))
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team(session=budget))).result()
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk(session=budget))).result()
 
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.INVALID

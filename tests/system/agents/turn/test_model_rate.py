@@ -1,4 +1,4 @@
-"""The model calls of teams keep to one rate, on all workers."""
+"""The model calls of served graphs keep to one rate, on all workers."""
 
 import asyncio
 import time
@@ -16,6 +16,7 @@ from countermand.agents.models.scripted import OfflineModel
 from countermand.cache.connection import Connection, SharedRate
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv
+from tests.support.models.desks import built
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
@@ -28,21 +29,21 @@ class Timed(OfflineModel):
         return AIMessage("Hello.")
 
 
-async def test_the_teams_of_several_workers_share_the_rate(temporal_local: Client, tmp_path: Path) -> None:
+async def test_the_graphs_of_several_workers_share_the_rate(temporal_local: Client, tmp_path: Path) -> None:
     model = Timed()
-    pack = Pack(teams={"own": Team(agents=(Agent(name="desk", instructions="Greet.", tools=(), model=model),))})
+    graph = built(Team(agents=(Agent(name="desk", instructions="Greet.", model=model),)))
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(
             Connection(stack.enter_context(RedisServer(valkey_program(), tmp_path)).url, PATIENT)
         )
         envs: list[SagaEnv] = []
         for number in range(3):
-            plugin = CountermandPlugin(pack)
-            plugin.model_rate = SharedRate(redis, "models", per_second=1)
+            plugin = CountermandPlugin(Pack())
+            plugin.graphs.model_rate = SharedRate(redis, "models", per_second=1)
             client = Client(temporal_local.service_client, namespace=temporal_local.namespace, plugins=[plugin])
             envs.append(SagaEnv(client, f"rated-{number}"))
             await stack.enter_async_context(build_worker(client, task_queue=envs[-1].task_queue))
-        await asyncio.gather(*(env.chat().say("hello") for env in envs))
+        await asyncio.gather(*(env.chat(graph=graph).say("hello") for env in envs))
 
     assert len(model.calls) == 3
     assert max(model.calls) - min(model.calls) > 1

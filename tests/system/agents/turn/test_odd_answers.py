@@ -16,11 +16,14 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.saga import CauseKind
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
-from tests.support.models.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
+from tests.support.models.chat_orders import BYE, ORDER, QUOTE, RESERVE, calls
+from tests.support.models.desks import one_agent
 from tests.support.models.provider_rules import complaints
-from tests.support.providers.account_payments import CLERK, PAYMENTS
+from tests.support.providers.account_payments import PAYMENTS
 
 Script = Callable[..., str]
+
+CLERK = one_agent("pay_out")
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +64,7 @@ def pay(**args: JsonValue) -> ScriptStep:
 async def test_an_invalid_value_is_refused_with_its_field_and_the_session_continues(
     saga_env: DemoEnv, script: Script, args: JsonObject, complaint: str
 ) -> None:
-    talk = saga_env.chat(model=script(pay(), pay(**args), COMMIT, BYE, BYE), team=CLERK)
+    talk = saga_env.chat(model=script(pay(), pay(**args), BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
     assert complaint in refusals(first)[0]
@@ -71,7 +74,7 @@ async def test_an_invalid_value_is_refused_with_its_field_and_the_session_contin
 
 
 async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: DemoEnv, script: Script) -> None:
-    talk = saga_env.chat(model=script(pay(account=2**53 - 1, amount=2**53 - 1), COMMIT, BYE, BYE), team=CLERK)
+    talk = saga_env.chat(model=script(pay(account=2**53 - 1, amount=2**53 - 1), BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
     assert list(PAYMENTS.values()) == [2**53 - 1]
@@ -79,7 +82,7 @@ async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: DemoEnv, 
 
 
 async def test_a_result_outside_i_json_is_kept(saga_env: DemoEnv, script: Script) -> None:
-    result = await saga_env.chat(model=script(pay(note="broken"), COMMIT, BYE), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(note="broken"), BYE), graph=CLERK).say("Pay")
 
     (paid, *_) = [json.loads(one.text) for one in result.messages if isinstance(one, ToolMessage)]
     assert (paid["id"], paid["note"]) == (2**60 + 1, "caf\ufffd")
@@ -87,14 +90,14 @@ async def test_a_result_outside_i_json_is_kept(saga_env: DemoEnv, script: Script
 
 
 async def test_a_call_is_undone_whatever_its_result_contains(saga_env: DemoEnv, script: Script) -> None:
-    stop = calls(("abort", {"reason": "changed my mind"}))
-    result = await saga_env.chat(model=script(pay(note="nan"), stop), team=CLERK).say("Pay")
+    stop = calls(("abort_transaction", {"reason": "changed my mind"}))
+    result = await saga_env.chat(model=script(pay(note="nan"), stop, BYE), graph=CLERK).say("Pay")
 
     assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
 
 
 async def test_a_result_that_can_not_be_kept_is_undone(saga_env: DemoEnv, script: Script) -> None:
-    result = await saga_env.chat(model=script(pay(note="deep"), BYE), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(note="deep"), BYE), graph=CLERK).say("Pay")
 
     assert result.saga.cause is not None
     assert "its result can't be kept" in result.saga.cause.message
@@ -107,7 +110,7 @@ async def test_deeply_nested_arguments_are_refused_and_earlier_effects_are_kept(
     saga_env: DemoEnv, script: Script, levels: int
 ) -> None:
     deep = ScriptStep(raw_calls=(RawCall(tool="pay_out", args=f'{{"account": {"[" * levels}{"]" * levels}}}'),))
-    result = await saga_env.chat(model=script(pay(), deep, COMMIT, BYE), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(), deep, BYE), graph=CLERK).say("Pay")
 
     assert len(refusals(result)) == 1
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
@@ -119,7 +122,7 @@ async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
     saga_env: DemoEnv, script: Script, name: str
 ) -> None:
     odd = ScriptStep(raw_calls=(RawCall(tool=name, args='{"account": 7, "amount": 100}', id="x" * 60),))
-    talk = saga_env.chat(model=script(odd, BYE, BYE), team=CLERK)
+    talk = saga_env.chat(model=script(odd, BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
     assert refusals(first) == [f"not run: unknown tool {name[:80]!r}"]
@@ -128,9 +131,9 @@ async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
 
 
 async def test_an_open_call_is_found_even_if_an_earlier_call_had_its_id(saga_env: DemoEnv, script: Script) -> None:
-    stop = ScriptStep(calls=(ScriptCall(tool="abort", args={"reason": "changed my mind"}, id="call_0"),))
+    stop = ScriptStep(calls=(ScriptCall(tool="abort_transaction", args={"reason": "changed my mind"}, id="call_0"),))
     quote = ScriptStep(calls=(ScriptCall(tool="quote_order", args=ORDER, id="call_0"),))
-    talk = saga_env.chat(model=script(quote, stop, BYE))
+    talk = saga_env.chat(model=script(quote, stop, BYE, BYE))
     first, second = await talk.say("An order"), await talk.say("Thanks")
 
     assert (first.saga.state, second.text) == (SagaState.COMPENSATED, "Done.")
@@ -176,7 +179,7 @@ async def test_an_unusable_answer_is_reported_and_effects_are_undone(
 async def test_a_commit_before_an_unusable_answer_is_reported(
     saga_env: DemoEnv, script: Script, answer: ScriptStep
 ) -> None:
-    result = await saga_env.chat(model=script(pay(), COMMIT, answer), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(), answer), graph=CLERK).say("Pay")
 
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
     assert result.text.startswith("The model ")
@@ -184,7 +187,7 @@ async def test_a_commit_before_an_unusable_answer_is_reported(
 
 
 async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env: DemoEnv, script: Script) -> None:
-    result = await saga_env.chat(model=script(pay(), COMMIT), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay()), graph=CLERK).say("Pay")
 
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
     assert result.text == "The task was already complete: the transaction is committed."
@@ -197,7 +200,7 @@ async def test_the_calls_of_a_truncated_answer_are_not_run(saga_env: DemoEnv, sc
         raw_calls=(RawCall(tool="pay_out", args='{"account": 7, "amo'),),
         finish=finish,
     )
-    result = await saga_env.chat(model=script(cut, pay(), COMMIT, BYE), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(cut, pay(), BYE), graph=CLERK).say("Pay")
 
     assert len(refusals(result)) == 2
     assert "may be incomplete" in refusals(result)[0]
@@ -211,14 +214,13 @@ def _raw(name: str, args: str, id_: str | None, finish: str | None) -> ScriptSte
 _STEPS = st.one_of(
     st.builds(
         _raw,
-        st.sampled_from(["pay_out", "commit", "abort", "undo_to", "wire money!", "", "x" * 90]),
+        st.sampled_from(["pay_out", "abort_transaction", "wire money!", "", "x" * 90]),
         st.sampled_from(
             [
                 '{"account": 7, "amount": 100}',
                 "{}",
                 '{"account": 9007199254740993, "amount": 1}',
                 '{"reason": "\\ud800"}',
-                '{"step_no": 0}',
                 "{",
                 "[" * 15_000,
             ]
@@ -228,7 +230,7 @@ _STEPS = st.one_of(
     ),
     st.builds(ScriptStep, say=st.sampled_from(["Done.", " ", "\ud800"]), finish=st.sampled_from([None, "length"])),
     st.just(ScriptStep(refusal="No.")),
-    st.just(calls(("pay_out", {"account": 7, "amount": 100}), ("commit", {}))),
+    st.just(calls(("pay_out", {"account": 7, "amount": 100}), ("abort_transaction", {"reason": "no"}))),
 )
 
 
@@ -239,7 +241,7 @@ async def test_a_turn_ends_and_the_next_request_is_valid(
 ) -> None:
     PAYMENTS.clear()
     models = [script(*steps, BYE, BYE) for steps in turns]
-    results = [await (await saga_env.start_turn("Pay", model=model, team=CLERK)).result() for model in models]
+    results = [await (await saga_env.start_turn("Pay", model=model, graph=CLERK)).result() for model in models]
 
     for result in results:
         assert result.saga.state in {SagaState.COMMITTED, SagaState.COMPENSATED}

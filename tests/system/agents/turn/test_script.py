@@ -9,15 +9,17 @@ from temporalio.client import Client
 
 from countermand import Policy, SagaState
 from countermand.agents.models.scripted import ScriptStep
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
+from countermand.testing.env import SagaEnv
 from order_desk.client import providers_at
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.support.models.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
+from tests.support.models.chat_orders import BYE, KINDS, ORDER, TEXT, calls
+from tests.support.models.desks import ORDER_AGENT, built
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
 
@@ -38,13 +40,12 @@ UNPLANNED_MAIL = f"if payment['status'] == 'authorized': {MAIL}"
 """The simulated payment of a dry run has no such status, so the plan has no mail."""
 
 
-def team(**approvals: str) -> Team:
-    (agent,) = ORDER_TEAM.agents
-    scripted = agent.model_copy(update={"tools": (*agent.tools, "run_plan_script")})
-    return ORDER_TEAM.model_copy(update={"agents": (scripted,), "policy": Policy(approvals=approvals)})
+def desk(**approvals: str) -> ChatGraph:
+    scripted = ORDER_AGENT.model_copy(update={"tools": (*ORDER_AGENT.tools, "run_plan_script")})
+    return built(Team(agents=(scripted,), policy=Policy(approvals=approvals)))
 
 
-ASKS = team(send_confirmation="always")
+ASKS = desk(send_confirmation="always")
 
 
 def run_script(text: str) -> ScriptStep:
@@ -52,8 +53,8 @@ def run_script(text: str) -> ScriptStep:
 
 
 async def test_a_script_places_an_order_after_one_approval(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    model = script(run_script(PLACE + MAIL + 'print("placed")\npayment["status"]'), COMMIT, BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, team=team(authorize_payment="always"))
+    model = script(run_script(PLACE + MAIL + 'print("placed")\npayment["status"]'), BYE)
+    turn = await saga_env.start_turn(TEXT, model=model, graph=desk(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
     before = await saga_env.world.ledger()
 
@@ -71,9 +72,9 @@ async def test_a_script_that_fails_is_undone_and_the_agent_may_correct_it(
 ) -> None:
     # Only the real payment has this status, so that the plan succeeds.
     late = PLACE + 'assert payment["status"] != "authorized"\n'
-    model = script(run_script(late), run_script(PLACE + MAIL), COMMIT, BYE)
+    model = script(run_script(late), run_script(PLACE + MAIL), BYE)
 
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team())).result()
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
 
     assert result.saga.state is SagaState.COMMITTED
     assert await active_kinds(saga_env) == KINDS
@@ -83,7 +84,7 @@ async def test_a_script_that_fails_is_undone_and_the_agent_may_correct_it(
 
 async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     await saga_env.world.fault("dns.register", "http_503")
-    turn = await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL), COMMIT, BYE), team=ASKS)
+    turn = await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL), BYE), graph=ASKS)
     (request,) = await wait_for_approvals(turn)
     await decide_approval(saga_env.client, request.id, granted=True, by="grace")
 
@@ -99,7 +100,7 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, 
         ("1 / 0", "line 1: ZeroDivisionError"),
         ("import asyncio\nawait asyncio.sleep(1)\nreserve_stock('q')", "takes keyword arguments only"),
         ("read_mail(address='ada@example.com')", "unknown tool 'read_mail'"),
-        ("commit()", "a script can't call commit"),
+        ("abort_transaction(reason='no')", "unknown tool 'abort_transaction'"),
         ("run_plan_script(script='1')", "a script can't call run_plan_script"),
         (f"for n in range(60): quote_order(**{ORDER})", "it makes more than 50 calls"),
     ],
@@ -109,7 +110,7 @@ async def test_a_script_that_would_fail_is_never_run(
 ) -> None:
     model = script(run_script(f"reserve_stock(quote_id=quote_order(**{ORDER})['quote_id'])\n{text}"), BYE)
 
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team())).result()
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
 
     refusal = result.messages[1].text
     assert refusal.startswith("the script was not run, because it would fail: ")
@@ -119,7 +120,7 @@ async def test_a_script_that_would_fail_is_never_run(
 
 async def test_an_approval_of_another_script_is_refused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     turns = [
-        await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL + end)), team=ASKS) for end in ("1", "2")
+        await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL + end)), graph=ASKS) for end in ("1", "2")
     ]
     (one,), (other,) = [await wait_for_approvals(turn) for turn in turns]
 
@@ -134,8 +135,8 @@ async def test_an_approval_of_another_script_is_refused(saga_env: DemoEnv, scrip
 async def test_a_call_that_the_approved_plan_does_not_have_needs_its_own_approval(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    model = script(run_script(PLACE + UNPLANNED_MAIL), COMMIT, BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, team=ASKS)
+    model = script(run_script(PLACE + UNPLANNED_MAIL), BYE)
+    turn = await saga_env.start_turn(TEXT, model=model, graph=ASKS)
     (request,) = await wait_for_approvals(turn)
 
     await decide_approval(saga_env.client, request.id, granted=False, by="grace", reason="not asked for")
@@ -151,8 +152,8 @@ async def test_another_worker_continues_a_script_at_the_same_call(
     temporal_local: Client, world: WorldUnderTest, script: Callable[..., str]
 ) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    model = script(run_script(PLACE + UNPLANNED_MAIL), COMMIT, BYE)
-    order = TurnInput(text=TEXT, model=model, team=ASKS, confirmed=True)
+    model = script(run_script(PLACE + UNPLANNED_MAIL), BYE)
+    order = TurnInput(text=TEXT, model=model, graph=SagaEnv(temporal_local, queue).serve(ASKS), confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
         (request,) = await wait_for_approvals(turn)
@@ -166,8 +167,10 @@ async def test_another_worker_continues_a_script_at_the_same_call(
 
 
 async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    model = script(run_script(PLACE + MAIL), COMMIT, BYE)
-    turn = TurnInput(text=TEXT, model=model, team=team(), confirmed=True, dry_run=True, options=saga_env.options)
+    model = script(run_script(PLACE + MAIL), BYE)
+    turn = TurnInput(
+        text=TEXT, model=model, graph=saga_env.serve(desk()), confirmed=True, dry_run=True, options=saga_env.options
+    )
 
     result = await saga_env.client.execute_workflow(
         GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
@@ -179,12 +182,12 @@ async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEn
 
 
 async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    placed = await (await saga_env.start_turn(TEXT, team=team())).result()
+    placed = await (await saga_env.start_turn(TEXT, graph=desk())).result()
     foreign = (await saga_env.world.state()).payments.payments[0].id
     # Handled, so that the script is planned and run although the call is refused.
     text = f"try:\n    capture_payment(payment_id='{foreign}')\nexcept RuntimeError as error:\n    print(error)"
 
-    result = await (await saga_env.start_turn(TEXT, model=script(run_script(text), COMMIT, BYE), team=team())).result()
+    result = await (await saga_env.start_turn(TEXT, model=script(run_script(text), BYE), graph=desk())).result()
 
     assert placed.saga.state is SagaState.COMMITTED
     assert [one.rule for one in result.verdicts if one.tool == "capture_payment"] == ["ownership", "ownership"]
@@ -194,6 +197,6 @@ async def test_what_a_failed_script_has_read_is_known_as_read(saga_env: DemoEnv,
     text = "answer = look_up_domain(hostname='ada.example.dev', kind='TXT')\nraise ValueError(str(answer))"
     model = script(run_script(text), calls(("reserve_stock", {"quote_id": "q"})), BYE)
 
-    result = await (await saga_env.start_turn(TEXT, model=model, team=team())).result()
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
 
     assert result.session_state.tainted

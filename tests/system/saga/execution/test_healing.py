@@ -27,8 +27,6 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.team.team import Agent, Team
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga, SagaOptions
@@ -39,7 +37,9 @@ from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
-from tests.support.models.chat_orders import calls
+from tests.support.contexts import settled_context
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.models.desks import one_agent
 from tests.support.sagas.histories import check_workflows
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook
@@ -209,15 +209,16 @@ async def test_the_conversation_learns_the_end(
     temporal_local: Client, world: WorldUnderTest, script: Callable[..., str]
 ) -> None:
     bank = Bank(timedelta.max)
-    model = script(calls(("post", {"account": "credit"})), calls(("abort", {"reason": "wrong account"})))
-    team = Team(agents=(Agent(name="teller", instructions="Post entries.", tools=("post",)),))
+    model = script(
+        calls(("post", {"account": "credit"})), calls(("abort_transaction", {"reason": "wrong account"})), BYE
+    )
     async with served(temporal_local, world, bank.tools) as env:
-        talk = env.chat(model=model, team=team)
+        talk = env.chat(model=model, graph=one_agent("post", of=bank.tools))
         assert "Still under way" in (await talk.say("credit it", confirmed=True)).text
         bank.outage = timedelta()
 
         async def is_told() -> bool:
-            context = await env.client.get_workflow_handle(talk.chat.session).query(ChatSession.context)
+            context = await settled_context(env.client, talk.chat.session)
             return "Nothing remains in effect" in str(context.messages[-1])
 
         await until(is_told)

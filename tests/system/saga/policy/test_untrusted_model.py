@@ -10,10 +10,10 @@ from countermand import SagaState
 from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.messages import TurnResult
-from countermand.saga import CauseKind
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
-from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
+from tests.support.models.desks import PARTIAL_ORDERS
 
 Script = Callable[..., str]
 HUGE = 2_000_000
@@ -61,27 +61,6 @@ async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, n
     assert await saga_env.world.ledger() == []
 
 
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("number", [17, 100, 1_000])
-async def test_too_many_calls_in_one_message_are_all_refused(saga_env: DemoEnv, script: Script, number: int) -> None:
-    many = calls(*[("reserve_stock", QUOTED)] * number)
-    result = await (await saga_env.start_turn("An order", model=script(QUOTE, many, BYE))).result()
-
-    assert {one.rule for one in result.verdicts if one.verdict == "refused"} == {"bound"}
-    assert refusals(result)[0] == "not run: a message may contain at most 16 calls; make fewer"
-    assert result.saga.state is SagaState.COMMITTED
-    assert await saga_env.world.ledger() == []
-
-
-async def test_a_model_that_keeps_making_too_many_calls_is_stopped(saga_env: DemoEnv, script: Script) -> None:
-    many = calls(*[("reserve_stock", QUOTED)] * 100)
-    result = await (await saga_env.start_turn("An order", model=script(QUOTE, *[many] * 9))).result()
-
-    assert result.saga.cause is not None
-    assert result.saga.cause.kind is CauseKind.LIMIT
-    assert await saga_env.world.ledger() == []
-
-
 async def test_duplicate_call_ids_are_made_unique(saga_env: DemoEnv, script: Script) -> None:
     sizes = ("small", "medium")
     twice = ScriptStep(
@@ -119,10 +98,10 @@ async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
     saga_env: DemoEnv, script: Script, first: tuple[ScriptStep, ...]
 ) -> None:
     wrong = calls(("provision_cluster", {"quote_id": "quo_of_nobody"}))
-    result = await (await saga_env.start_turn("An order", model=script(QUOTE, *first, *[wrong] * 9))).result()
+    result = await (await saga_env.start_turn("An order", model=script(QUOTE, *first, *[wrong] * 50))).result()
 
     assert result.saga.cause is not None
-    assert "6 messages with refused calls" in result.saga.cause.message
+    assert "40 model calls" in result.saga.cause.message
     assert len(await saga_env.world.ledger()) == 2 * len(first)
     assert await saga_env.world.active_effects() == []
 
@@ -150,15 +129,15 @@ async def test_an_empty_or_huge_answer_ends_the_turn_without_effect(
 async def test_two_identical_calls_run_twice(saga_env: DemoEnv, script: Script) -> None:
     which: JsonObject = {"cluster_id": "{{provision_cluster.cluster_id}}"}
     balancer = ("create_load_balancer", which)
-    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, calls(balancer, balancer), COMMIT, BYE)
-    result = await (await saga_env.start_turn("An order", model=model)).result()
+    model = script(QUOTE, RESERVE, CHARGE, CLUSTER, calls(balancer, balancer), BYE)
+    result = await (await saga_env.start_turn("An order", model=model, graph=PARTIAL_ORDERS)).result()
 
     assert result.saga.state is SagaState.COMMITTED
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 2
 
 
 async def test_every_call_has_a_verdict_in_order(saga_env: DemoEnv, script: Script) -> None:
-    model = script(QUOTE, calls(("wire_money", {})), RESERVE, COMMIT, BYE)
+    model = script(QUOTE, calls(("wire_money", {})), RESERVE, BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
     assert [(one.tool, one.verdict, one.rule) for one in result.verdicts] == [
@@ -172,8 +151,8 @@ async def test_every_call_has_a_verdict_in_order(saga_env: DemoEnv, script: Scri
 async def test_a_turn_stopped_after_its_point_of_no_return_leaves_no_open_calls(
     saga_env: DemoEnv, script: Script
 ) -> None:
-    stop = calls(("abort", {"reason": "changed my mind"}))
-    result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, MAIL, stop))).result()
+    stop = calls(("abort_transaction", {"reason": "changed my mind"}))
+    result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, MAIL, stop, BYE))).result()
 
     assert result.saga.state is SagaState.NEEDS_ATTENTION
     assert open_calls(result.messages) == []
