@@ -92,7 +92,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
     @override
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], _Response]) -> Any:
         with self._asking(request) as name:
-            request = _prepared(request, name, self._model_named(name) if name else request.model)
+            request = _prepared(request, self._model_named(name) if name else request.model)
             ask: Any = partial(self._retries.wrap_model_call, handler=handler)
             return _summaries(request).wrap_model_call(request, ask)
 
@@ -101,7 +101,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         with self._asking(request) as name:
             # Loading a provider's client takes seconds, and other runs share this event loop.
             model = await asyncio.to_thread(self._model_named, name) if name else request.model
-            request = _prepared(request, name, model)
+            request = _prepared(request, model)
             ask: Any = partial(self._retries.awrap_model_call, handler=handler)
             return await _summaries(request).awrap_model_call(request, ask)
 
@@ -151,10 +151,10 @@ def _cause_of(error: Exception) -> Cause:
     return Cause(kind=CauseKind.MODEL, message=masked_for_log(f"the model call failed: {kind}: {as_one_line(error)}"))
 
 
-def _prepared(request: _Request, name: str, model: BaseChatModel) -> _Request:
+def _prepared(request: _Request, model: BaseChatModel) -> _Request:
     """The request for a model, with what the turn adds to it."""
     request = request.override(model=model)
-    if name.startswith("anthropic:"):
+    if model.get_name() == "ChatAnthropic":
         # The other providers cache a repeated prefix without being asked.
         request = request.override(model_settings={"cache_control": {"type": "ephemeral"}, **request.model_settings})
     if _context_of(request).confirmed:
