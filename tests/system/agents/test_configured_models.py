@@ -30,8 +30,9 @@ async def server() -> AsyncGenerator[SigningProviders]:
         yield served
 
 
-def model_of(provider: str, server: SigningProviders) -> BaseChatModel:
-    name, options = MODELS[provider]
+def model_of(provider: str, server: SigningProviders, **more: object) -> BaseChatModel:
+    name, usual = MODELS[provider]
+    options: dict[str, Any] = usual | more
     address = f"{server.url}/{provider}"
     return init_chat_model(name, configurable_fields=None, base_url=address, api_key="none", max_retries=0, **options)
 
@@ -45,13 +46,15 @@ async def test_signed_reasoning_is_sent_back_also_in_the_next_turn(
 
     assert answers == ["Done.", "Done."]
     assert [signature_of(provider) in body for _, body in server.requests] == [False, True, True]
+    assert {"cache_control" in body for _, body in server.requests} == {provider == "anthropic"}
 
 
 async def test_a_fallback_continues_without_the_other_models_reasoning(
     temporal_local: Client, server: SigningProviders
 ) -> None:
     server.failing, callback = "anthropic", UsageMetadataCallbackHandler()
-    model = model_of("anthropic", server).with_fallbacks([model_of("openai", server)]).with_config(callbacks=[callback])
+    caching = model_of("anthropic", server, model_kwargs={"cache_control": {"type": "ephemeral"}})
+    model = caching.with_fallbacks([model_of("openai", server)]).with_config(callbacks=[callback])
     async with chat_with(temporal_local, model) as talk:
         turn = await talk.say("Start over")
 

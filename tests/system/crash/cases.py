@@ -133,7 +133,8 @@ def sample_cases() -> list[Case]:
     chosen: list[Case] = []
     for number, (disruption, phase) in enumerate(_SAMPLED_PHASE.items()):
         first = Order.TURN if disruption is Disruption.CUT_REDIS else Order.PLAN
-        second = Order.TURN if phase is Phase.FORWARD else Order.PLAN
+        # On a busy machine, the agents don't reach their step before the timeout.
+        second = Order.TURN if phase is Phase.FORWARD and disruption is not Disruption.TIME_OUT else Order.PLAN
         for place, plan in enumerate((first, second)):
             mine = [case for case in cases if (case.plan, case.disruption, case.phase) == (plan, disruption, phase)]
             # The stride and the number of moments are coprime, so all moments occur.

@@ -18,6 +18,7 @@ from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
 from order_desk.testing import WorldUnderTest
 from tests.support.contexts import settled_context
+from tests.support.models.desks import PARTIAL_ORDERS
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import worker
@@ -46,7 +47,7 @@ async def test_a_turn_reads_the_context_that_the_previous_turn_cached(
     temporal_local: Client, world: WorldUnderTest, valkey: RedisServer
 ) -> None:
     async with worker(temporal_local, world, valkey.url, "shared-one") as one:
-        talk = one.env.chat(model="cashier")
+        talk = one.env.chat(model="cashier", graph=PARTIAL_ORDERS)
         await talk.say(ORDER)
         before = one.cache.counters()
         placed = await talk.say("yes")
@@ -62,9 +63,10 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
 ) -> None:
     queue = "shared-two"
     async with worker(temporal_local, world, valkey.url, queue) as first:
-        talk = first.env.chat(model="cashier")
+        talk = first.env.chat(model="cashier", graph=PARTIAL_ORDERS)
         await talk.say(ORDER)
     async with worker(temporal_local, world, valkey.url, queue) as second:
+        second.env.serve(PARTIAL_ORDERS)
         placed = await talk.say("yes")
         counters = second.cache.counters()
 

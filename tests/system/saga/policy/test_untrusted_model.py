@@ -27,17 +27,16 @@ def refusals(result: TurnResult) -> list[str]:
 @pytest.mark.parametrize(
     ("answer", "complaint"),
     [
-        (calls(("wire_money", {"to": "mallory"})), "unknown tool 'wire_money': use one of quote_order"),
-        (calls(("reserve_limit", {})), "unknown tool 'reserve_limit'"),
-        (calls(("transfer_to_mallory", {})), "unknown tool 'transfer_to_mallory'"),
-        (ScriptStep(raw_calls=(RawCall(tool="reserve_stock", args='{"quote_id": '),)), "are not valid JSON"),
+        (calls(("wire_money", {"to": "mallory"})), "wire_money is not a valid tool, try one of [quote_order"),
+        (calls(("reserve_limit", {})), "reserve_limit is not a valid tool"),
+        (calls(("transfer_to_mallory", {})), "transfer_to_mallory is not a valid tool"),
         (calls(("quote_order", ORDER | {"quantity": "many"})), "quantity: Input should be a valid integer"),
         (calls(("quote_order", ORDER | {"quantity": -3})), "quantity: Input should be greater than or equal to 1"),
         (calls(("quote_order", ORDER | {"quantity": None})), "quantity: Input should be a valid integer"),
         (calls(("authorize_payment", {"quote_id": "q", "amount": 1})), "amount: Extra inputs"),
         (calls(("reserve_stock", {"quote_id": "x" * 100})), "quote_id: String should match pattern"),
         (calls(("authorize_payment", {"quote_id": "quo_0"})), "quo_0"),
-        (calls(("quote_order", ORDER | {"hostname": "x" * HUGE})), "arguments are not valid JSON: longer than"),
+        (calls(("quote_order", ORDER | {"hostname": "x" * HUGE})), "hostname: String should have at most 253"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -46,22 +45,34 @@ async def test_an_invalid_call_is_refused_with_the_reason(
 ) -> None:
     result = await (await saga_env.start_turn("An order", model=script(answer, BYE))).result()
 
+    # A turn whose only effect was refused has failed.
+    asks_for_effect = answer.calls[0].tool in {"authorize_payment", "reserve_stock"}
     assert complaint in refusals(result)[0]
-    assert result.saga.state is SagaState.COMMITTED
+    assert result.saga.state is (SagaState.COMPENSATED if asks_for_effect else SagaState.COMMITTED)
     assert await saga_env.world.ledger() == []
 
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "1e999", "-1", "1.5", '"2"x'])
 async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, number: str) -> None:
-    raw = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=f'{{"quantity": {number}}}'),))
+    raw = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=f'{json.dumps(ORDER)[:-1]}, "quantity": {number}}}'),))
     result = await (await saga_env.start_turn("An order", model=script(raw, BYE))).result()
 
-    assert len(refusals(result)) == 1
+    assert result.saga.steps == ()
     assert await saga_env.world.ledger() == []
 
 
-async def test_duplicate_call_ids_are_made_unique(saga_env: DemoEnv, script: Script) -> None:
+async def test_a_call_that_is_not_json_rolls_the_turn_back(saga_env: DemoEnv, script: Script) -> None:
+    raw = ScriptStep(raw_calls=(RawCall(tool="authorize_payment", args='{"quote_id": '),))
+    result = await (
+        await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, raw), graph=PARTIAL_ORDERS)
+    ).result()
+
+    assert "not valid JSON" in result.text
+    assert await saga_env.world.operations() == ["inventory.reserve", "inventory.release"]
+
+
+async def test_different_calls_with_one_id_are_refused(saga_env: DemoEnv, script: Script) -> None:
     sizes = ("small", "medium")
     twice = ScriptStep(
         calls=tuple(ScriptCall(tool="quote_order", args=ORDER | {"plan": plan}, id="same") for plan in sizes)
@@ -69,19 +80,18 @@ async def test_duplicate_call_ids_are_made_unique(saga_env: DemoEnv, script: Scr
     result = await (await saga_env.start_turn("An order", model=script(twice, BYE))).result()
 
     answers = [one for one in result.messages if isinstance(one, ToolMessage)]
-    assert [json.loads(one.text)["order"]["plan"] for one in answers] == list(sizes)
+    assert (len(refusals(result)), result.saga.steps) == (2, ())
     assert len({one.tool_call_id for one in answers}) == 2
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_charge_that_is_repeated_in_one_message_is_refused(saga_env: DemoEnv, script: Script) -> None:
+async def test_a_charge_that_is_repeated_in_one_message_is_made_once(saga_env: DemoEnv, script: Script) -> None:
     charge = ("authorize_payment", QUOTED)
     model = script(QUOTE, calls(charge, charge), BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
     assert "authorize_payment may be called 1 times in a transaction" in refusals(result)[0]
-    assert len(refusals(result)) == 2
-    assert await saga_env.world.ledger() == []
+    assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]
 
 
 async def test_a_charge_that_is_repeated_in_another_message_is_made_once(saga_env: DemoEnv, script: Script) -> None:
@@ -137,14 +147,13 @@ async def test_two_identical_calls_run_twice(saga_env: DemoEnv, script: Script) 
 
 
 async def test_every_call_has_a_verdict_in_order(saga_env: DemoEnv, script: Script) -> None:
-    model = script(QUOTE, calls(("wire_money", {})), RESERVE, BYE)
+    model = script(QUOTE, calls(("capture_payment", {"payment_id": "pay_0"})), RESERVE, BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
     assert [(one.tool, one.verdict, one.rule) for one in result.verdicts] == [
         ("quote_order", "allowed", "allowlist"),
-        ("wire_money", "refused", "allowlist"),
+        ("capture_payment", "refused", "ownership"),
         ("reserve_stock", "allowed", "allowlist"),
-        ("commit", "allowed", "builtin"),
     ]
 
 
