@@ -34,9 +34,7 @@ def careless(desk: Desk) -> Reply:
 def twice(desk: Desk) -> Reply:
     """Authorizes the payment a second time, as if the first call had timed out."""
     charges = len(desk.results.get("authorize_payment", ()))
-    if charges and desk.error:
-        desk.error = ""
-    elif charges == 1 and isinstance(desk.last, ToolMessage) and desk.last.name == "authorize_payment":
+    if charges == 1 and not desk.error and isinstance(desk.last, ToolMessage) and desk.last.name == "authorize_payment":
         return Reply(calls=(("authorize_payment", {"quote_id": desk.quote.quote_id if desk.quote else ""}),))
     return order(desk)
 
