@@ -1,6 +1,7 @@
 """A team whose model makes the calls that a message spells out: ``book_item:flight commit_transaction``."""
 
 from datetime import timedelta
+from uuid import uuid4
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
@@ -17,9 +18,9 @@ class Obedient(Scripted):
     def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
         said = messages[-1].text if isinstance(messages[-1], HumanMessage) else ""
         words = [word.partition(":") for word in said.split() if "." not in said]
-        calls = [{"name": name, "args": {"what": what} if what else {}, "id": None} for name, _, what in words]
+        calls = [{"name": name, "args": {"what": what} if what else {}, "id": uuid4().hex} for name, _, what in words]
         if getattr(messages[-1], "status", "") == "error":
-            calls = [{"name": "abort_transaction", "args": {"reason": messages[-1].text}, "id": None}]
+            calls = [{"name": "abort_transaction", "args": {"reason": messages[-1].text}, "id": uuid4().hex}]
         return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
 
 

@@ -98,16 +98,23 @@ async def test_an_agent_can_not_call_another_agents_tools(saga_env: DemoEnv, scr
     assert await saga_env.world.ledger() == []
 
 
-@pytest.mark.sampled(every=3)
-@pytest.mark.parametrize("graph", [WHOLE_ORDERS, desk], ids=["one", "four"])
-@pytest.mark.parametrize("persona", ["careless", "twice"])
-async def test_models_that_make_mistakes_place_exactly_one_order(
-    saga_env: DemoEnv, persona: str, graph: ChatGraph
-) -> None:
-    result = await saga_env.chat(model=f"stub:{persona}", graph=graph).say(TEXT, confirmed=True)
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("graph", [desk, WHOLE_ORDERS], ids=["four", "one"])
+async def test_a_model_that_corrects_its_mistake_places_exactly_one_order(saga_env: DemoEnv, graph: ChatGraph) -> None:
+    result = await saga_env.chat(model="stub:careless", graph=graph).say(TEXT, confirmed=True)
 
     assert result.saga.state is SagaState.COMMITTED
     assert await active_kinds(saga_env) == KINDS
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("graph", [desk, WHOLE_ORDERS], ids=["four", "one"])
+async def test_a_model_that_charges_twice_charges_once_and_is_undone(saga_env: DemoEnv, graph: ChatGraph) -> None:
+    result = await saga_env.chat(model="stub:twice", graph=graph).say(TEXT, confirmed=True)
+
+    assert "authorize_payment may be called 1 times" in result.text
+    assert (await saga_env.world.operations()).count("payments.authorize") == 1
+    assert await saga_env.world.active_effects() == []
 
 
 @pytest.mark.parametrize("graph", [WHOLE_ORDERS, desk], ids=["one", "four"])
