@@ -53,11 +53,14 @@ setup: $(DEV) ## set up .venv with everything that development needs
 # The exit codes 3 to 8 say how a conversation ended (docs/reference/cli.md). They are not errors of make.
 UNLESS_OUTCOME = || { code=$$?; case $$code in [3-8]) ;; *) exit $$code ;; esac; }
 
+# So that 'countermand replay record' can make a bundle of any order.
+RECORDED = COUNTERMAND_RECORD_RUNS=1
+
 chat: $(RUN) ## chat with the four agents of the order desk (starts its own servers, needs no configuration)
-	@$(BIN)/countermand chat $(UNLESS_OUTCOME)
+	@$(RECORDED) $(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
-	@$(BIN)/countermand web
+	@$(RECORDED) $(BIN)/countermand web
 
 # Servers of its own, because running ones have a worker without these packs.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them

@@ -6,8 +6,8 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
+from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
@@ -23,7 +23,7 @@ async def test_the_ledger_is_complete_or_empty(
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    turn = await saga_env.chat(model=model, team=ORDER_TEAM).say(ORDER, confirmed=True)
+    turn = await saga_env.chat(model=model, graph=WHOLE_ORDERS).say(ORDER, confirmed=True)
 
     for message in turn.messages:
         message.pretty_print()

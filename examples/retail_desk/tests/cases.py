@@ -82,7 +82,7 @@ class Plan:
 
     @property
     def script(self) -> tuple[ScriptStep, ...]:
-        """The model's script: find the customer and the orders, make the writes one by one, and commit."""
+        """The model's script: find the customer and the orders, make the writes one by one, and answer."""
         email = self.cases.shop["users"][self.user_id]["email"]
         find_user = ScriptStep(calls=(ScriptCall(tool="find_user_id_by_email", args={"email": email}),))
         customer: dict[str, Json] = {"user_id": "{{find_user_id_by_email.user_id}}"}
@@ -91,13 +91,7 @@ class Plan:
             ScriptStep(calls=(ScriptCall(tool=action["name"], args=action["arguments"]),)) for action in self.actions
         ]
         last = Expect(last_tool=self.actions[-1]["name"])
-        return (
-            find_user,
-            looked_up,
-            *writes,
-            ScriptStep(expect=last, calls=(ScriptCall(tool="commit"),)),
-            ScriptStep(say="Done."),
-        )
+        return find_user, looked_up, *writes, ScriptStep(expect=last, say="Done.")
 
 
 SMALL_SET = Cases(SMALL / "shop.json", SMALL / "plans.jsonl", SMALL / "expected.jsonl")

@@ -3,19 +3,24 @@
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
+from langgraph.pregel import Pregel
 from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 import retail_desk
-from countermand import Team
-from countermand.testing import database_rows, load_team, load_tools
+from countermand import Countermand, Team
+from countermand.testing import database_rows
 from retail_desk.desk import SHOP
 from retail_desk.schema import TABLES
 from retail_desk.seed import fill
+from retail_desk.tools import TOOLS
 
 from .cases import ALL, SHARED, SMALL_SET
+
+Graph = Pregel[Any, Any, Any, Any]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -77,7 +82,13 @@ def small_shop(shop: Shop) -> Shop:
 @pytest.fixture(scope="session")
 def team() -> Team:
     """The team in team.yaml."""
-    return load_team(str(Path(retail_desk.__file__).with_name("team.yaml")), load_tools("retail_desk.tools:TOOLS"))
+    return Team.load(Path(retail_desk.__file__).with_name("team.yaml"))
+
+
+@pytest.fixture(scope="session")
+def desk(team: Team) -> Graph:
+    """The team's graph."""
+    return team.build(Countermand(TOOLS, name="retail"))
 
 
 @pytest.fixture(scope="session")

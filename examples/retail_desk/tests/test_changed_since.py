@@ -4,11 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import PlannedStep, Policy, SagaReport, SagaState, Team
+from countermand import Countermand, PlannedStep, Policy, SagaReport, SagaState, Team
 from countermand.operations import Choice, Decision, decide, revoke
 from countermand.testing import SagaEnv, ScriptCall, ScriptStep, until
 from countermand.tools import JsonObject
 from retail_desk.desk import SHOP
+from retail_desk.tools import TOOLS
 
 from .conftest import Shop
 
@@ -44,7 +45,7 @@ async def test_another_saga_waits_until_the_first_is_undone(
             ScriptStep(calls=(ScriptCall(tool=first.tool, args=first.args),)),
             ScriptStep(calls=(ScriptCall(tool="transfer_to_human_agents", args={"summary": "She is moving."}),)),
         ),
-        team=needs_approval,
+        graph=needs_approval.build(Countermand(TOOLS, name="retail")),
     )
 
     async def waits_for_approval() -> bool:

@@ -4,9 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import Principal, Team
+from countermand import Principal
 from countermand.testing import SagaEnv, ScriptCall, ScriptStep
 from retail_desk.desk import owns_order
+
+from .conftest import Graph
 
 pytestmark = pytest.mark.usefixtures("small_shop")
 
@@ -14,13 +16,13 @@ ADA, HER_ORDER, ANOTHER_ORDER = "ada_byron_1001", "#W1000001", "#W1000004"
 
 
 async def test_an_identified_customer_may_name_only_her_own_order(
-    saga_env: SagaEnv, team: Team, script: Callable[..., str]
+    saga_env: SagaEnv, desk: Graph, script: Callable[..., str]
 ) -> None:
     identify = ScriptCall(tool="find_user_id_by_email", args={"email": "ada@example.com"})
     lookups = [ScriptCall(tool="get_order_details", args={"order_id": order}) for order in (ANOTHER_ORDER, HER_ORDER)]
     model = script(ScriptStep(calls=(identify,)), ScriptStep(calls=(*lookups,)), ScriptStep(say="Found one."))
 
-    turn = await (await saga_env.start_turn("Where are my orders?", model=model, team=team)).result()
+    turn = await (await saga_env.start_turn("Where are my orders?", model=model, graph=desk)).result()
 
     assert [verdict.verdict for verdict in turn.verdicts] == ["allowed", "refused", "allowed"]
 

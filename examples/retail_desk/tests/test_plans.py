@@ -13,7 +13,7 @@ from retail_desk.seed import fill, records
 from retail_desk.tools import TOOLS
 
 from .cases import ALL, SMALL_SET, Cases, Plan
-from .conftest import Shop, by_row_name
+from .conftest import Graph, Shop, by_row_name
 
 MAX_CONCURRENT = 4
 MESSAGE = "Please make the changes we discussed."
@@ -37,11 +37,11 @@ def batches(plans: list[Plan]) -> Iterator[list[Plan]]:
 
 
 @pytest.fixture
-def play(saga_env: SagaEnv, team: Team, script: Script) -> Play:
+def play(saga_env: SagaEnv, desk: Graph, script: Script) -> Play:
     """Run the scripts concurrently, each as one saga."""
 
     async def play(*scripts: tuple[ScriptStep, ...]) -> list[TurnResult]:
-        started = [await saga_env.start_turn(MESSAGE, model=script(*steps), team=team) for steps in scripts]
+        started = [await saga_env.start_turn(MESSAGE, model=script(*steps), graph=desk) for steps in scripts]
         return list(await asyncio.gather(*(saga.result() for saga in started)))
 
     return play
@@ -87,8 +87,8 @@ async def test_a_plan_that_fails_after_its_last_write_leaves_no_change(
     start = await shop.snapshot()
 
     for batch in list(batches(cases.plans))[: None if full else 1]:
-        # The script ends before the commit, so the next request to the model fails.
-        results = await play(*(plan.script[:-2] for plan in batch))
+        # The script ends before the answer, so the next request to the model fails.
+        results = await play(*(plan.script[:-1] for plan in batch))
 
         assert {result.saga.state for result in results} == {SagaState.COMPENSATED}, [turn.text for turn in results]
         assert await shop.snapshot() == start
@@ -100,7 +100,7 @@ async def test_a_failed_plan_does_not_affect_concurrent_plans(cases: Cases, play
     batch = next(batches(cases.plans))
     complete, failing = batch[::2], batch[1::2]
 
-    results = await play(*(plan.script for plan in complete), *(plan.script[:-2] for plan in failing))
+    results = await play(*(plan.script for plan in complete), *(plan.script[:-1] for plan in failing))
 
     assert [result.saga.state for result in results] == (
         [SagaState.COMMITTED] * len(complete) + [SagaState.COMPENSATED] * len(failing)
@@ -114,7 +114,8 @@ def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop:
         fill(plan.cases.shop)
 
         def converse(plan: Plan = plan) -> None:
-            sagas.chat(team, model=script(*plan.script)).say(MESSAGE, confirmed=True)
+            served = sagas.serve(team.build(sagas), name="desk")
+            sagas.chat(served, model=script(*plan.script)).say(MESSAGE, confirmed=True)
 
         try:
             report = check(sagas, converse, state=shop.snapshot, faults=faults)

@@ -15,14 +15,14 @@ from countermand.saga import PendingStep
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.own_graphs import settings_for
-from tests.system.cli.trip_files import booked
+from tests.system.cli.trip_files import TEAM, booked
 
 REAL = "order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS"
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, pay with pm_card_threeDSecure2Required"
 
 
 async def _challenge(commands: Commands, session: str) -> PendingStep:
-    order = ("--team", "order-real", "--yes", "--json", "-m", ORDER.format(session))
+    order = ("--yes", "--json", "-m", ORDER.format(session))
     chat = await commands.start("chat", "--session", session, *order)
     assert chat.stdout is not None
     line = await chat.stdout.readline()
@@ -44,7 +44,8 @@ async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp
         "PYTHONPATH": str(Path(__file__).parents[3]),
     }
     commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})
-    trip = ("chat", "--team", "trip", "--session", "trip", "-m")
+    (tmp_path / "team.yaml").write_text(TEAM.model_dump_json())
+    trip = ("chat", "--team", "team.yaml", "--session", "trip", "-m")
     impatient = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path), "STRIPE_CHALLENGE_MINUTES": "0.1"})
     async with impatient.up() as running:
         abandoned = await _challenge(impatient, "abandon")

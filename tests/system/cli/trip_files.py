@@ -11,9 +11,9 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, compensable
+from countermand import Agent, Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents import Pack
-from tests.support.models.travel import DESK
+from tests.support.models.travel import Obedient
 from tests.support.own_graphs import GO, THREAD, Scripted
 
 HOUR = timedelta(hours=1)
@@ -35,7 +35,8 @@ def book(what: str) -> str:
     return "booked"
 
 
-PACK = Pack(book, teams={"trip": Team(agents=(DESK.model_copy(update={"tools": ("book",)}),), keep_open=HOUR)})
+PACK = Pack(book, models={"obedient": Obedient(script=())})
+TEAM = Team(agents=(Agent(name="travel", instructions="Go.", tools=("book",), model="obedient"),), keep_open=HOUR)
 
 if __name__ == "__main__":
     with SqliteSaver.from_conn_string(f"{os.environ['TRIP_FOLDER']}/threads.db") as saver, suppress(SagaRolledBack):

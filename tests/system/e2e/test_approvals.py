@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from countermand import Policy
+from countermand import Policy, Team
 from countermand.cli import main
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.testing.servers import until
-from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
+from tests.support.models.desks import ORDER_AGENT
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
@@ -20,7 +20,7 @@ from tests.system.e2e.test_chat import ORDER, kinds
 def asking(tmp_path: Path) -> str:
     """The file of a team in which every charge requires an approval."""
     path = tmp_path / "team.yaml"
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
+    team = Team(agents=(ORDER_AGENT,), policy=Policy(approvals={"authorize_payment": "always"}))
     path.write_text(team.model_dump_json())
     return str(path)
 
@@ -75,11 +75,11 @@ async def test_an_unknown_approval_is_a_one_line_error(commands: Commands) -> No
 
 
 async def test_json_contains_the_agent_of_each_step(commands: Commands, embedded_world: WorldUnderTest) -> None:
-    ran = await commands.run("chat", "--team", "four", "--yes", "-m", ORDER, "--json")
+    ran = await commands.run("chat", "--yes", "-m", ORDER, "--json")
 
     agents = [step["agent"] for step in json.loads(ran.out)["saga"]["steps"]]
     assert ran.code == 0
-    assert sorted(set(agents)) == sorted(agent.name for agent in FOUR_AGENTS.agents)
+    assert [*dict.fromkeys(agents)] == ["concierge", "billing", "infrastructure", "fulfilment"]
     assert kinds(await embedded_world.state()) == sorted(EFFECTS)
 
 
@@ -92,14 +92,14 @@ async def test_a_dry_run_shows_the_plan_and_does_nothing(commands: Commands, emb
     assert await embedded_world.ledger() == []
 
 
-def test_a_team_is_shown_with_its_graph(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["agents", "show", "--team", "four", "--json"]) == 0
+def test_the_demos_agents_are_shown_with_their_graph(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["agents", "show", "--json"]) == 0
 
     shown = json.loads(capsys.readouterr().out)
     first = shown["agents"][0]
-    assert set(first) == {"name", "tools", "handoffs", "model", "limits"}
-    assert (first["name"], first["handoffs"]) == ("concierge", ["billing"])
-    assert "concierge -.-> billing" in shown["handoffs"]
+    assert set(first) == {"name", "tools"}
+    assert (first["name"], "transfer_to_billing" in first["tools"]) == ("concierge", True)
+    assert "concierge -.-> billing" in shown["diagram"]
 
 
 @pytest.mark.parametrize("command", ["agents show", "chat -m hello"])
@@ -107,5 +107,5 @@ def test_an_unknown_team_is_a_one_line_error(command: str, capsys: pytest.Captur
     assert main.run([*command.split(), "--team", "nowhere.yaml"]) == 2
 
     printed = capsys.readouterr().err
-    assert printed.startswith("error: --team: unknown team 'nowhere.yaml'")
+    assert printed.startswith("error: --team: team nowhere.yaml: there is no such file")
     assert printed.count("\n") == 1

@@ -97,7 +97,8 @@ async def test_no_command_prints_control_characters_of_untrusted_text(
     )
     model = script(
         ScriptStep(calls=(ScriptCall(tool="quote_order", args={"plan": HOSTILE}),)),
-        ScriptStep(say=HOSTILE, calls=(ScriptCall(tool="abort", args={"reason": HOSTILE}),)),
+        ScriptStep(say=HOSTILE, calls=(ScriptCall(tool="abort_transaction", args={"reason": HOSTILE}),)),
+        ScriptStep(say=HOSTILE),
     )
     (tmp_path / "evil").mkdir()
     shown = [*shows_it(name, tmp_path / "evil", model, script(ScriptStep(say=HOSTILE)))]
@@ -128,19 +129,21 @@ async def ran(commands: Commands, arguments: Words, screen: type[io.StringIO]) -
 
 
 @pytest.mark.usefixtures("embedded_world")
-async def test_a_session_keeps_the_model_and_the_team_that_it_started_with(
-    commands: Commands, script: Callable[..., str]
+async def test_a_session_keeps_the_model_and_the_graph_that_it_started_with(
+    commands: Commands, script: Callable[..., str], tmp_path: Path
 ) -> None:
     name = f"began-{uuid.uuid4().hex[:8]}"
     model = script(ScriptStep(say="first"), ScriptStep(say="second"), ScriptStep(say="third"))
     first = await ran(commands, ("chat", "--session", name, "--model", model, "-m", "hello"), io.StringIO)
     joined = await ran(commands, ("chat", "--session", name, "-m", "hello"), io.StringIO)
-    same = ("chat", "--session", name, "--model", model, "--team", "order", "-m", "hello")
+    same = ("chat", "--session", name, "--model", model, "-m", "hello")
     again = await ran(commands, same, io.StringIO)
     assert (first, joined, again) == ("first\n", "second\n", "third\n")
 
     other = await ran(commands, ("chat", "--session", name, "--model", "stub", "-m", "hello"), io.StringIO)
-    team = await ran(commands, ("chat", "--session", name, "--team", "four", "-m", "hello"), io.StringIO)
+    file = tmp_path / "team.yaml"
+    file.write_text("agents: [{name: clerk, instructions: Quote., tools: [quote_order]}]")
+    team = await commands.run("chat", "--session", name, "--team", str(file), "-m", "hello")
 
     assert other.startswith(f"error: --model: session '{name}' started with model {model}: omit --model")
-    assert team.startswith(f"error: --team: session '{name}' started with another team: omit --team")
+    assert team.err.startswith(f"error: session '{name}' continues only with the graph order_desk.agents.desk")

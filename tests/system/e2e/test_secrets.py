@@ -33,9 +33,9 @@ from countermand.servers.access.users import token_hash
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.model_server import Provider, serve_provider
+from tests.support.models.desks import ORDER_AGENT
 from tests.support.own_graphs import GO
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
@@ -94,10 +94,9 @@ async def order_and_type_a_card_number_and_a_key(commands: Commands) -> None:
 
 def leaky_team(folder: Path, script: Callable[..., str]) -> tuple[str, ...]:
     """The options for a team whose tools leak."""
-    (agent,) = ORDER_TEAM.agents
-    leaky = agent.model_copy(update={"tools": (*agent.tools, "look_up_card", "check_card")})
+    leaky = ORDER_AGENT.model_copy(update={"tools": (*ORDER_AGENT.tools, "look_up_card", "check_card")})
     team = folder / "leaky.yaml"
-    team.write_text(ORDER_TEAM.model_copy(update={"agents": (leaky,)}).model_dump_json())
+    team.write_text(Team(agents=(leaky,)).model_dump_json())
     model = script(
         ScriptStep(calls=(ScriptCall(tool="look_up_card", args={"email": CUSTOMER}),)),
         ScriptStep(calls=(ScriptCall(tool="check_card", args={"reference": "{{look_up_card.reference}}"}),)),
@@ -273,11 +272,14 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
         await sagas.wrap(graph).ainvoke(GO)
     except (SagaRolledBack, RuntimeError) as error:
         told += error.__notes__
-    for responder in (team, await asyncio.to_thread(sagas.serve, graph, name=how)):
+    served_team = await asyncio.to_thread(sagas.serve, team.build(sagas), name=f"team-{how}")
+    for responder in (served_team, await asyncio.to_thread(sagas.serve, graph, name=how)):
         turn = await sagas.chat(responder).asay("an account")
         told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
     plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
-    return [*told, await sagas.arun_plan(plan), await sagas.arun_batch(["an account"], idempotency_key=how, team=team)]
+    told.append(await sagas.arun_plan(plan))
+    told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_team))
+    return told
 
 
 async def test_no_entry_point_stores_or_shows_a_planted_secret(

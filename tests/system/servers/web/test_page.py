@@ -18,8 +18,8 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.servers import until
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
+from tests.support.models.desks import order_desk
 from tests.support.servers.redis_servers import RedisServer
 from tests.support.servers.web_servers import DEADLINE, HEADERS, ORDER, TOKEN, Served, serve, with_policy
 
@@ -329,8 +329,8 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     await served.world.fault("dns.register", "http_503")
     await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"reserve_stock": "always"})})
-    await served.say(served.order(), team=team)
+    asking = order_desk(Policy(approvals={"reserve_stock": "always"}))
+    await served.say(served.order(), graph=asking)
     context = await browser.new_context(
         base_url=served.url,
         extra_http_headers=HEADERS,

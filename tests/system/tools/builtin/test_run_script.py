@@ -10,12 +10,15 @@ from countermand.saga.policy.ownership import owned_ids
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
 from order_desk.testing import DemoEnv
-from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER, TEAM
-from tests.support.models.chat_orders import BYE, COMMIT, TEXT, calls
+from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER
+from tests.support.models.chat_orders import BYE, TEXT, calls
+from tests.support.models.desks import one_agent
 from tests.support.programs import BUBBLEWRAP
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
 from tests.support.served_tools import served
+
+SCRIPTING_DESK = one_agent("quote_order", "reserve_stock", "authorize_payment", "run_script", "run_plan_script")
 
 
 @pytest.fixture(autouse=True)
@@ -33,11 +36,11 @@ async def test_a_script_proposes_steps_and_the_saga_runs_them(
     if fault is not None:
         await saga_env.world.fault("payments.authorize", fault)
     run = calls(("run_plan_script", {"script": "{{run_script.stdout}}"}), last="run_script")
-    model = script(calls(("run_script", PROPOSES_AN_ORDER)), run, COMMIT, BYE)
+    model = script(calls(("run_script", PROPOSES_AN_ORDER)), run, BYE)
 
     with run_scripts_in(bwrap.run):
         async with served(saga_env.client, saga_env.world) as env:
-            turn = await env.start_turn(TEXT, model=model, team=TEAM)
+            turn = await env.start_turn(TEXT, model=model, graph=SCRIPTING_DESK)
             (request,) = await wait_for_approvals(turn)
             await decide_approval(env.client, request.id, granted=True, by="grace")
             result = await turn.result()

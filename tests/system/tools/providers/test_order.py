@@ -10,7 +10,8 @@ from countermand.saga.model.policy import Limit, Money
 from countermand.testing import Fault, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
-from order_desk.order_real import ORDER_REAL, PACK
+from order_desk.agent_real import desk
+from order_desk.order_real import PACK
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.providers.tool_calls import a_call
@@ -64,15 +65,15 @@ async def in_effect(env: DemoEnv) -> list[tuple[str, str]]:
     return sorted((one.provider, one.kind) for one in await env.world.active_effects())
 
 
-async def test_the_team_places_the_order(saga_env: DemoEnv) -> None:
-    result = await (await saga_env.start_turn(ORDER, team=ORDER_REAL)).result()
+async def test_the_agent_places_the_order(saga_env: DemoEnv) -> None:
+    result = await (await saga_env.start_turn(ORDER, graph=desk)).result()
     assert result.saga.state is SagaState.COMMITTED, result.text
     assert await in_effect(saga_env) == sorted([*PLACED, ("smtp", "message")])
 
 
 async def test_a_rejected_mail_rolls_the_order_back(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("smtp.send", "http_503")
-    result = await (await saga_env.start_turn(ORDER, team=ORDER_REAL)).result()
+    result = await (await saga_env.start_turn(ORDER, graph=desk)).result()
     assert result.saga.state is SagaState.COMPENSATED, result.text
     assert await in_effect(saga_env) == []
 
@@ -103,8 +104,8 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
 async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: DemoEnv) -> None:
     """No provider's id has the form of a simulated one, and a planned load balancer can't be waited for."""
     limits = Limits(saga=Limit(money=Money(amount=100_000, currency="usd")))
-    team = ORDER_REAL.model_copy(update={"policy": Policy(limits=limits)})
-    turn = TurnInput(text=ORDER, model="stub", team=team, confirmed=True, dry_run=True, options=saga_env.options)
+    graph = saga_env.serve(desk).model_copy(update={"policy": Policy(limits=limits)})
+    turn = TurnInput(text=ORDER, model="stub", graph=graph, confirmed=True, dry_run=True, options=saga_env.options)
 
     result = await saga_env.client.execute_workflow(
         GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
