@@ -58,11 +58,12 @@ def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection
         policy=options.policy or Policy(),
         keep_open=options.keep_open,
         tools=tuple(sorted(tools_in(graph).keys() & set(served))),
-        takes_model=_takes_turn_context(graph),
+        takes_model=takes_turn_context(graph),
     )
 
 
-def _takes_turn_context(graph: Graph) -> bool:
+def takes_turn_context(graph: Graph) -> bool:
+    """Whether a run's context can choose the graph's model."""
     schema: object = graph.context_schema
     return isinstance(schema, type) and issubclass(schema, TurnContext)
 
@@ -77,7 +78,7 @@ def context_for(
     if graph.context_schema is None:
         return None
     known: dict[str, object] = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
-    if _takes_turn_context(graph):
+    if takes_turn_context(graph):
         known |= {"model": model, "confirmed": confirmed}
     return {name: known[name] for name in known.keys() & get_type_hints(graph.context_schema).keys()}
 

@@ -11,6 +11,7 @@ from langgraph.store.memory import InMemoryStore
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
+from countermand.agents.serving.state import takes_turn_context
 from countermand.application.client import Countermand
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -133,7 +134,7 @@ class Replay:
             graph = graph.copy({"store": InMemoryStore()})
         conversation = Conversation(
             graph,
-            context=self._options.context or bundle.runs.inputs[0].context,
+            context=self._options.context or self._recorded_context(graph),
             recorder=player,
             principal=None if bundle.principal == ANONYMOUS else bundle.principal,
             approves=player.approves,
@@ -148,6 +149,13 @@ class Replay:
         if self._options.fault:
             await watched.end_sagas()
         return await final_report(watched.client, started[-1])
+
+    def _recorded_context(self, graph: Graph) -> object:
+        context = self._bundle.runs.inputs[0].context
+        if isinstance(context, dict) and takes_turn_context(graph) and not self._options.record:
+            # The bundle answers for any model, so the recorded one needs neither its package nor its script.
+            return context | {"model": ""}
+        return context
 
     async def _report(self, saga: SagaReport | None, player: Player, watched: WatchedRun) -> ReplayReport:
         if saga is None:
