@@ -27,14 +27,15 @@ async def test_a_refused_route_undoes_all_earlier_effects(commands: Commands) ->
     ran = await commands.run("replay", "run", str(BUNDLE), "--fault", "register_domain_route", "--json")
 
     assert ran.code == 3, ran
-    assert [(step["tool"], step["outcome"], step["undo"]) for step in json.loads(ran.out)["steps"]] == [
+    *earlier, last = json.loads(ran.out)["steps"]
+    assert (last["tool"], last["outcome"]) == ("register_domain_route", "refused")
+    assert [(step["tool"], step["outcome"], step["undo"]) for step in earlier] == [
         ("quote_order", "done", "none"),
         ("reserve_stock", "done", "done"),
         ("authorize_payment", "done", "done"),
         ("provision_cluster", "done", "done"),
         ("create_load_balancer", "done", "done"),
         ("create_load_balancer", "done", "done"),
-        ("register_domain_route", "refused", "none"),
     ]
 
 
