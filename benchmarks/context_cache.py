@@ -22,25 +22,22 @@ from cyclopts import App, Parameter
 from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
 
-from countermand.agents.context.messages import from_json
-from countermand.agents.conversation.state import SessionInput
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.context.store import ConversationStore
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cache.values import Context, Facts, PutFact
 from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import run_servers
-from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import Permission, Quotas, Role, User, token_hash
 from countermand.servers.sessions import TOOL_RULES
-from countermand.testing.servers import temporal_local
-from order_desk.teams import ORDER_TEAM
+from countermand.settings import Settings
 
 TOKEN = "benchmark-token"  # noqa: S105 - opens nothing but this run
 KIB = 1024
@@ -207,22 +204,12 @@ async def measure_mcp(connection: Connection, redis_url: str, kib: int, count: i
         listener.close()
 
 
-async def measure_rebuild(count: int) -> list[Row]:
-    """Measure a cache miss: a query of the session's workflow on Temporal's dev server, and the digest."""
-    async with temporal_local() as client, build_worker(client, task_queue="rebuild"):
-
-        async def rebuild(session: str) -> str:
-            handle = client.get_workflow_handle(session)
-            return (await handle.query("countermand.context", result_type=Context)).digest
-
-        rows: list[Row] = []
-        for kib in (4, 64):
-            said = from_json(conversation(kib).messages)
-            start = SessionInput(team=ORDER_TEAM, model="stub", conversation=tuple(said), version=1)
-            session = f"rebuild-{kib}"
-            await client.start_workflow(ChatSession.run, start, id=session, task_queue="rebuild")
-            rows.append(await measure("rebuild", kib, 1, count, partial(rebuild, session)))
-        return rows
+async def measure_miss(folder: Path, kib: int, count: int) -> Row:
+    """Measure a cache miss: a read from the checkpoints in SQLite, and the digest."""
+    store = ConversationStore(open_checkpoints(Settings(state_folder=folder)))
+    context = conversation(kib)
+    ref = await store.write(context)
+    return await measure("miss", kib, 1, count, partial(store.read, ref, context.tenant))
 
 
 async def run(count: int) -> list[Row]:
@@ -241,7 +228,8 @@ async def run(count: int) -> list[Row]:
             ]
             rows += [await measure_near(connection, kib, count) for kib in (4, 64)]
             rows += await measure_mcp(connection, url, 4, max(50, count // 10))
-    return [*rows, *await measure_rebuild(max(50, count // 10))]
+        rows += [await measure_miss(folder, kib, max(50, count // 10)) for kib in (4, 64)]
+    return rows
 
 
 def mcp_ratios(rows: list[Row]) -> list[float]:

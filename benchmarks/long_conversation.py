@@ -51,7 +51,7 @@ def book(what: str) -> str:
 
 
 class Counted(AgentState[Any]):
-    """A private count of the turns, and what the client sees: that count, and the worker's process id."""
+    """A private count of the turns, and what the client sees: that count, the worker's pid and the thread's length."""
 
     count: NotRequired[Annotated[int, PrivateStateAttr]]
     shown: NotRequired[list[int]]
@@ -59,7 +59,8 @@ class Counted(AgentState[Any]):
 
 @after_agent(state_schema=Counted)
 def count(state: Counted, _runtime: object) -> dict[str, object]:
-    return {"count": state.get("count", 0) + 1, "shown": [state.get("count", 0) + 1, os.getpid()]}
+    turns = state.get("count", 0) + 1
+    return {"count": turns, "shown": [turns, os.getpid(), len(state["messages"])]}
 
 
 def agent() -> Any:  # noqa: ANN401 - LangGraph's graphs have no common public type
@@ -84,6 +85,7 @@ async def measure(settings: Settings, turns: int) -> dict[str, object]:
         await asyncio.to_thread(ours.recv)
     times: dict[int, float] = {}
     processes: list[object] = []
+    length = 0
     try:
         async with Countermand(name=NAME, settings=settings) as sagas:
             chat = sagas.chat(sagas.describe(agent(), name="clerk"))
@@ -93,12 +95,15 @@ async def measure(settings: Settings, turns: int) -> dict[str, object]:
                         redis.flushall()  # pyright: ignore[reportUnknownMemberType]
                     start = time.perf_counter()
                     turn = await chat.asay("A flight to Oslo")
-                    if not turn.compaction.replaced:
-                        times[number] = 1000 * (time.perf_counter() - start)
+                    milliseconds = 1000 * (time.perf_counter() - start)
                     shown: Any = turn.thread.values.get("shown")
                     if turn.ending != "committed" or shown[0] != number:
                         raise RuntimeError(f"turn {number} has lost its private state: {shown}, {turn.text}")
                     processes.append(shown[1])
+                    was_summarized = shown[2] < length
+                    length = shown[2]
+                    if not was_summarized:
+                        times[number] = milliseconds
     finally:
         for worker, (ours, _) in zip(workers, pipes, strict=True):
             ours.send("stop")

@@ -1,4 +1,4 @@
-"""The order desk's graph with temporalio-langgraph only: same model and provider calls, but no saga."""
+"""The demo's four agents with temporalio-langgraph only: same model and provider calls, but no saga."""
 
 import json
 import operator
@@ -18,15 +18,15 @@ with workflow.unsafe.imports_passed_through():
     from pydantic import BaseModel
 
     from countermand.agents.context.messages import Message
-    from countermand.agents.models.resolve import resolve_model
-    from countermand.agents.team.team import CONFIRMED, tool_schemas
+    from countermand.agents.graphs.turn_middleware import CONFIRMED
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
-    from order_desk.pack import DEMO
-    from order_desk.teams import ORDER_TEAM
+    from order_desk.agents import SAGA_RULES, desk
+    from order_desk.stub.model import StubModel
 
 PLAIN_GRAPH = "plain-agent"
+_TRANSFER = "transfer_to_"
 
 
 class Conversation(BaseModel):
@@ -45,11 +45,19 @@ class Call(BaseModel):
 
 @activity.defn
 async def ask(conversation: Conversation) -> AIMessage:
-    """Call the model."""
-    agent = ORDER_TEAM.entry
+    """Call the model, with the tools of the agent that has the conversation."""
+    agent = desk.nodes[_current_agent(conversation.messages)].bound
+    tools = [*agent.nodes["tools"].bound.tools_by_name.values()]
+    prompt = SystemMessage(f"{SAGA_RULES}\n{CONFIRMED}\n")
     async with heartbeats():
-        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, ORDER_TEAM, served_tools()))
-        return await model.ainvoke([SystemMessage(f"{agent.instructions}\n{CONFIRMED}\n"), *conversation.messages])
+        return await StubModel().bind_tools(tools).ainvoke([prompt, *conversation.messages])
+
+
+def _current_agent(messages: list[AnyMessage]) -> str:
+    for message in reversed(messages):
+        if message.name and message.name.startswith(_TRANSFER):
+            return message.name.removeprefix(_TRANSFER)
+    return "concierge"
 
 
 @activity.defn
@@ -98,8 +106,9 @@ async def _tools(state: Messages) -> Messages:
 
 
 async def _answer(call: ModelCall, no: int) -> ToolMessage:
-    result: JsonObject = {"state": "committed"}
-    if call["name"] != "commit":
+    if call["name"].startswith(_TRANSFER):
+        result: JsonObject = {"agent": call["name"].removeprefix(_TRANSFER)}
+    else:
         result = await workflow.execute_activity(
             call_tool,
             Call(tool=call["name"], args=call["args"], key=f"{workflow.info().workflow_id}:{no}"),
@@ -117,7 +126,7 @@ async def _after_agent(state: Messages) -> Literal["tools", "__end__"]:
 
 @workflow.defn
 class PlainAgent:
-    """One order, placed by an agent; a failure leaves a partial order behind."""
+    """One order, placed by the agents; a failure leaves a partial order behind."""
 
     @workflow.run
     async def run(self, text: str) -> str:

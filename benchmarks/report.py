@@ -51,15 +51,12 @@ FIGURES = (
     Figure("The same with 3 writes", "own_graph.py --writes 3", "added_vs_dbos"),
     Figure("The same with a 300 ms model", "own_graph.py --model-ms 300", "added_vs_dbos"),
     Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio", 1.5),
-    Figure("Your own graph in a swarm: throughput", "graph_swarm.py", "throughput_ratio", 1.3),
     Figure("Step 500 of a saga: latency", "long_saga.py", "step_ratio", 1.2),
     Figure("Guarding your own graph: time at the start", "startup.py", "import_ratio", 0.5),
     Figure("A plan: latency", "saga.py", "p50_ratio", 1.1),
     Figure("A plan: throughput", "saga.py", "throughput_ratio"),
-    Figure("A team's swarm, instant model: throughput", "swarm.py", "throughput_ratio", 1.3),
-    Figure(
-        "A team's swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95
-    ),
+    Figure("A swarm, instant model: throughput", "swarm.py", "throughput_ratio", 1.3),
+    Figure("A swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95),
     Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.3),
     Figure("One hot counter: throughput", "contention.py", "throughput_ratio", 0.8),

@@ -1,4 +1,4 @@
-"""A swarm on the embedded servers: agent runs per second, memory, and the effect on chat turns.
+"""A swarm of the demo's graph on the embedded servers: agent runs per second, memory, and the effect on chat turns.
 
 Each worker is a process that serves chats, swarms, and the same graph without sagas (``plain_agent``). The plain graph
 and the swarm alternate, so that other load on the machine slows both. Chat turns are sequential quotes, first
@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
@@ -34,6 +35,7 @@ from typing_extensions import override
 from countermand import SagaState
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
+from countermand.agents.serving.state import describe_graph
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
@@ -49,7 +51,6 @@ from countermand.saga.model.toolset import bound
 from countermand.settings import Queues, Settings
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
-from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
@@ -59,6 +60,7 @@ PLAIN_LINES = 500
 WARM_UP = 10
 CLUSTER_QUOTA = 1_000_000
 AT_END = 3
+DESK = describe_graph(DEMO.load_graph(), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
 
 
 @dataclass
@@ -141,7 +143,7 @@ class Bench:
         state = SwarmState(
             batch=ref,
             model="stub",
-            team=ORDER_TEAM,
+            graph=DESK,
             concurrency=self.concurrency,
             options=SagaOptions(),
         )
@@ -169,7 +171,7 @@ class Bench:
             client=self.client,
             task_queue=QUEUE,
             session=f"chat-{uuid.uuid4().hex[:8]}",
-            team=ORDER_TEAM,
+            graph=DESK,
             model="stub",
         )
         times: list[float] = []

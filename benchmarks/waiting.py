@@ -26,6 +26,7 @@ from countermand import CountermandPlugin, Frozen, Pending, Plan, PlannedStep, S
 from countermand.agents import Pack
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
+from countermand.agents.serving.state import describe_graph
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import Ports, Server, run_servers
 from countermand.saga import PlannedSaga
@@ -73,9 +74,8 @@ class Installation:
     async def order(self) -> float:
         """Place an order in a new chat; returns its seconds."""
         name = uuid.uuid4().hex[:12]
-        chat = Chat(
-            client=self.client, task_queue=self.task_queue, session=name, model="stub", team=DEMO.default_team()
-        )
+        desk = describe_graph(DEMO.load_graph(), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+        chat = Chat(client=self.client, task_queue=self.task_queue, session=name, model="stub", graph=desk)
         text = f"a small environment in eu-west for ada@example.com at h{name}.example.dev"
         began = perf_counter()
         turn = await chat.result(await chat.say(Say(turn_id="1", text=text, confirmed=True)))
@@ -172,7 +172,8 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="200 sagas and 5 orders a round, instead of 2,000 and 25")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    os.environ.update(COUNTERMAND_TOOLS="waiting:PACK", PYTHONPATH=str(Path(__file__).parent))
+    folders = filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
+    os.environ.update(COUNTERMAND_TOOLS="waiting:PACK", PYTHONPATH=os.pathsep.join(folders))
     figures = asyncio.run(measure(200, 5) if options.quick else measure(2000, 25))
     print(json.dumps(figures, indent=None if options.json else 2))
 
