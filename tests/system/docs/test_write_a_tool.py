@@ -53,7 +53,7 @@ def test_every_python_block_is_a_file_that_runs() -> None:
 
 
 def test_the_files_on_the_pages_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COUNTERMAND_TOOLS", "shelf_tools:TOOLS,stock_tools:PACK")
+    monkeypatch.setenv("COUNTERMAND_TOOLS", "shelf_tools:TOOLS,stock_tools:TOOLS")
     program = [sys.executable, "-m", "pytest", "-q"]
     ran = subprocess.run(program, cwd=folder, capture_output=True, text=True, timeout=400, check=False)
 
