@@ -6,7 +6,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from countermand.agents.team.packs import load_tools
+from countermand.agents.packs import load_tools
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.saga.model.wording import counted
