@@ -203,7 +203,7 @@ services:
     depends_on:
       setup: {condition: service_completed_successfully}
       redis: {condition: service_healthy}
-    secrets: [COUNTERMAND_PAYLOAD_KEY, COUNTERMAND_REDIS_URL, COUNTERMAND_TOKEN]
+    secrets: [COUNTERMAND_AUDIT_DATABASE, COUNTERMAND_PAYLOAD_KEY, COUNTERMAND_REDIS_URL, COUNTERMAND_TOKEN]
     ports: ["127.0.0.1:8710:8710"]
     healthcheck:
       test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8710), timeout=5)"]

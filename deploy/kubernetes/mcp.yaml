@@ -46,6 +46,7 @@ spec:
             items:
               - {key: COUNTERMAND_PAYLOAD_KEY, path: COUNTERMAND_PAYLOAD_KEY}
               - {key: COUNTERMAND_REDIS_URL, path: COUNTERMAND_REDIS_URL}
+              - {key: COUNTERMAND_AUDIT_DATABASE, path: COUNTERMAND_AUDIT_DATABASE}
               - {key: COUNTERMAND_TOKEN, path: COUNTERMAND_TOKEN}
         - {name: temporary, emptyDir: {}}
 ---
