@@ -1,4 +1,4 @@
-"""Images and files in messages. A message has only their references; the model's activity reads their content.
+"""Images and files in messages. A message has only their references; a graph's run reads their content.
 
 As with the pages of a batch, each part of a file is the input of a workflow. So every worker can read it, it is
 encrypted like a saga, and it is deleted when the namespace's retention ends.
