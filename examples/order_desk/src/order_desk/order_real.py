@@ -81,6 +81,7 @@ async def release_order_payment(
     probe=find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
+    alternatives=["payment_method"],
     execution=Execution(timeout=timedelta(seconds=30), independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
