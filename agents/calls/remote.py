@@ -1,8 +1,11 @@
 """``RemoteSaga``: the requests to one ``ApplicationSaga``, and its lease. Its coroutines run on the engine's loop."""
 
 import asyncio
+import hashlib
+import json
 import logging
 import time
+import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
@@ -19,6 +22,7 @@ from countermand.agents.models.prices import usage_of
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import (
     CallRequest,
+    Decision,
     Ended,
     EndRequest,
     ModelDecision,
@@ -26,6 +30,7 @@ from countermand.saga.driven.messages import (
     OpenTransaction,
     Pause,
     Progress,
+    RefusedCall,
     Reply,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
@@ -42,7 +47,7 @@ from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled_or_watching
 
-_Unsent = tuple[ModelDecision, JsonObject | None, str]
+_Unsent = tuple[Decision, JsonObject | None, str]
 """A decision, the usage that its answer reports, and the ``provider:model`` by which that is priced."""
 
 _UNSENT = TypeAdapter(list[_Unsent])
@@ -59,8 +64,17 @@ _APPROVAL_POLL = 0.5
 _ASK_WITHIN = timedelta(seconds=5)
 
 
+def fast_digest(value: object) -> str:
+    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster."""
+    try:
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=str)
+    except (TypeError, ValueError, RecursionError) as error:
+        text = type(error).__name__
+    return "sha256:" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
 class Decisions:
-    """The model calls that a saga has not been told of. They travel with the next request, to save a round trip.
+    """The model calls and refusals that a saga has not heard of. They go with the next request, to save a round trip.
 
     Each request carries all that are not acknowledged yet, so that no parallel call reaches the saga before the model
     call that chose it.
@@ -79,6 +93,11 @@ class Decisions:
         """Keep a decision, from any thread. Its usage is priced only if it is sent, by ``provider:model``."""
         self._unsent[decision.id] = decision, usage, model
 
+    def add_refusal(self, tool: str, args: object, rule: str) -> None:
+        """Keep a call that this process has refused by a rule, from any thread."""
+        refusal = RefusedCall(id=uuid.uuid4().hex, tool=tool, args=fast_digest(args), rule=rule)
+        self._unsent[refusal.id] = refusal, None, ""
+
     def dump(self) -> str:
         """Serialize the unsent decisions for a checkpoint."""
         return _UNSENT.dump_json([*self._unsent.copy().values()]).decode()
@@ -89,7 +108,7 @@ class Decisions:
             self.add(*unsent)
 
     @asynccontextmanager
-    async def sending(self) -> AsyncGenerator[tuple[ModelDecision, ...]]:
+    async def sending(self) -> AsyncGenerator[tuple[Decision, ...]]:
         """Yield the decisions for one request to carry, and forget them once that request has succeeded."""
         # The lock keeps parallel requests in their order.
         async with self._pricing:
@@ -99,9 +118,9 @@ class Decisions:
         for id_ in unsent:
             self._unsent.pop(id_, None)
 
-    async def _priced(self, decision: ModelDecision, reported: JsonObject | None, model: str) -> ModelDecision:
+    async def _priced(self, decision: Decision, reported: JsonObject | None, model: str) -> Decision:
         # LangChain gives an answer from its cache a usage without tokens, if it had none.
-        if reported is None or "input_tokens" not in reported:
+        if isinstance(decision, RefusedCall) or reported is None or "input_tokens" not in reported:
             return decision
         await self._engine.client()
         answer = AIMessage("", usage_metadata=reported)

@@ -114,6 +114,12 @@ class CallScope:
             entry.running, entry.refusal = False, f"{name}: {why}"
             entry.call_id, entry.excused = call_id, self.may_continue
 
+    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
+        """Record a call whose arguments do not fit its tool's schema."""
+        self.transaction.decisions.add_refusal(tool.name, given, "schema")
+        if tool.effect is not Effect.READ:
+            self.note_invalid(tool.name, call_id, "its arguments are invalid")
+
     def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
         """Note a tool that is no step, and return whether it may have an effect that no undo covers.
 

@@ -195,6 +195,7 @@ class StepCall:
                 self._reply = reply = await self._send(caller)
             except PolicyRefused as refusal:
                 self._reply = reply = Reply(error=f"{self._tool.name}: {refusal}")
+                transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
                 entry.args = "" if refusal.rule == "schema" else entry.args
             if reply.pending is not None:
                 # It may have its effect at any time, so the run has to account for it.

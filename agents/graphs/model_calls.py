@@ -1,7 +1,5 @@
 """The callbacks by which a run sees each call of a chat model: for the audit log, budgets, the rate and cut answers."""
 
-import hashlib
-import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +12,7 @@ from langchain_core.outputs import LLMResult
 from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, is_on_loop
+from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.step import agent_in
 from countermand.agents.calls.transaction import Transaction
@@ -106,14 +105,11 @@ class _ModelWatcher(BaseCallbackHandler):
         is_providers_stream = call.streamed and "model_provider" in answer.response_metadata
         reason_expected = is_providers_stream or reports_finish_reason(call.model, streamed=call.streamed)
         refused = self._malformed.correct(answer, call.chunks, reason_expected=reason_expected)
-        # A name that a model made up may contain personal data.
-        cut_off = tuple(
-            (name if tools.is_declared(name, in_subgraph=True) else "", _digest(args)) for name, args in refused
-        )
-        decision = ModelDecision(
-            id=run_id.hex, agent=call.agent, model=call.name, prompt=call.prompt, reply=reply, cut_off=cut_off
-        )
+        decision = ModelDecision(id=run_id.hex, agent=call.agent, model=call.name, prompt=call.prompt, reply=reply)
         decisions.add(decision, cast("JsonObject | None", answer.usage_metadata), call.model)
+        for name, args in refused:
+            # A name that a model made up may contain personal data.
+            decisions.add_refusal(name if tools.is_declared(name, in_subgraph=True) else "", args, "finish")
         asks_for_effect = any(tools.has_effect(made["name"], in_subgraph=True) for made in answer.tool_calls)
         if asks_for_effect and not self._transaction.remote.started:
             # An interrupt before the call would start the saga. Only within a task can its principal be read.
@@ -184,18 +180,9 @@ async def _admit(transaction: Transaction, agent: str | None) -> None:
 
 
 def _digest_of(messages: Sequence[BaseMessage]) -> str:
-    return _digest(
+    return fast_digest(
         [
             [message.type, message.content, *(getattr(message, part, None) for part in _PARTS)]  # pyright: ignore[reportUnknownMemberType]
             for message in messages
         ]
     )
-
-
-def _digest(value: object) -> str:
-    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster."""
-    try:
-        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=str)
-    except (TypeError, ValueError, RecursionError) as error:
-        text = type(error).__name__
-    return "sha256:" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()

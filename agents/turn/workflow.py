@@ -20,6 +20,7 @@ from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult,
 from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
     RISK,
+    Decision,
     DescribedTool,
     EndRequest,
     ModelDecision,
@@ -383,7 +384,7 @@ async def _signal(workflow_id: str | None, name: str, value: object) -> None:
 class _Sent(BaseModel):
     """The relevant part of a graph's request to its saga."""
 
-    decisions: tuple[ModelDecision, ...] = ()
+    decisions: tuple[Decision, ...] = ()
 
 
 async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
@@ -396,7 +397,7 @@ async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
         if {update.name, signal.signal_name} & _WITH_DECISIONS:
             payloads = [*update.args.payloads, *signal.input.payloads]
             (sent,) = await client.data_converter.decode(payloads, [_Sent])
-            decisions |= {decision.id: decision for decision in sent.decisions}
+            decisions |= {one.id: one for one in sent.decisions if isinstance(one, ModelDecision)}
     usage: dict[str, Usage] = {}
     for decision in decisions.values():
         usage[decision.model] = usage.get(decision.model, Usage()).plus(decision.usage)

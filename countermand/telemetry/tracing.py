@@ -3,7 +3,8 @@
 https://opentelemetry.io/docs/specs/semconv/gen-ai/ - it has no attributes for undos; ``countermand.*`` is our proposal.
 """
 
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import closing, contextmanager
 from typing import Any
 from uuid import UUID
 
@@ -189,6 +190,7 @@ class _Sagas(WorkflowInboundInterceptor):
     def __init__(self, inner: WorkflowInboundInterceptor) -> None:
         super().__init__(inner)
         self._senders: dict[str, Context] = {}
+        self._turn: Context | None = None
 
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
@@ -196,6 +198,10 @@ class _Sagas(WorkflowInboundInterceptor):
 
     @override
     async def handle_update_handler(self, input: HandleUpdateInput) -> Any:
+        if self._turn is not None:
+            # The calls of a served graph arrive as updates, from code that runs without the turn's context.
+            with _attached(self._turn):
+                return await super().handle_update_handler(input)
         accepted = await super().handle_update_handler(input)
         if isinstance(accepted, TurnTicket):
             self._senders.setdefault(message_id_of(workflow.info().workflow_id, accepted.turn), context.get_current())
@@ -212,6 +218,7 @@ class _Sagas(WorkflowInboundInterceptor):
             name = f"invoke_agent {start.graph.name}"
             attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.conversation.id": start.session or ""}
         with trace.get_tracer(_TRACER).start_as_current_span(name, attributes=attributes) as span:
+            self._turn = context.get_current() if isinstance(start, TurnInput) else None
             result = await super().execute_workflow(input)
             report = result.saga if isinstance(result, TurnResult) else result
             if isinstance(report, SagaReport):
@@ -233,8 +240,14 @@ class _Turns(WorkflowOutboundInterceptor):
         sender = self._senders.pop(input.id, None)
         if sender is None:
             return await super().start_child_workflow(input)
-        token = context.attach(sender)
-        try:
+        with _attached(sender):
             return await super().start_child_workflow(input)
-        finally:
-            context.detach(token)
+
+
+@contextmanager
+def _attached(parent: Context) -> Generator[None]:
+    token = context.attach(parent)
+    try:
+        yield
+    finally:
+        context.detach(token)

@@ -117,7 +117,6 @@ class ModelDecision(Frozen):
 
     Attributes:
         id: Identifies the model call, so that it counts once even if several requests carry it.
-        cut_off: The calls that were refused because the reply is incomplete: their tools, and their arguments' digests.
     """
 
     id: str
@@ -126,13 +125,30 @@ class ModelDecision(Frozen):
     prompt: Salted
     reply: Salted
     usage: Usage = Usage(requests=1)
-    cut_off: tuple[tuple[str, Salted], ...] = Field(default=(), exclude_if=not_)
+
+
+class RefusedCall(Frozen):
+    """A call that its client has refused itself, so that the saga only logs it.
+
+    Attributes:
+        id: Lets it be logged once, even if several requests carry it.
+        tool: Empty if the model made the name up.
+        args: The digest of its arguments.
+    """
+
+    id: str
+    tool: str
+    args: Salted
+    rule: str
+
+
+Decision = ModelDecision | RefusedCall
 
 
 class WithDecisions(Frozen):
-    """A request that also reports the model calls (``decisions``) that were made before it."""
+    """A request that also reports the model calls and the refusals (``decisions``) that were made before it."""
 
-    decisions: tuple[ModelDecision, ...] = Field(default=(), exclude_if=not_)
+    decisions: tuple[Decision, ...] = Field(default=(), exclude_if=not_)
 
 
 class ModelRequest(WithDecisions):

@@ -8,7 +8,7 @@ from datetime import date, timedelta
 from temporalio import workflow
 from temporalio.exceptions import ActivityError
 
-from countermand.saga.driven.messages import ModelDecision, ModelRequest
+from countermand.saga.driven.messages import Decision, ModelDecision, ModelRequest, RefusedCall
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.policy import in_minor_units
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
@@ -131,16 +131,20 @@ class ModelLog:
         self._counting: list[asyncio.Task[None]] = []
         self._asking = asyncio.Lock()
 
-    def record(self, decisions: Sequence[ModelDecision]) -> None:
+    def record(self, decisions: Sequence[Decision]) -> None:
         """Log and count the decisions that are new. Raises ``SagaFailed`` if a budget lacks a price."""
-        new = [decision for decision in decisions if decision.id not in self._known]
         journal = self._guard.saga.journal
-        for decision in new:
+        new: list[ModelDecision] = []
+        for decision in decisions:
+            if decision.id in self._known:
+                continue
             self._known.add(decision.id)
+            if isinstance(decision, RefusedCall):
+                journal.record_verdict(decision.tool, decision.args, rule=decision.rule, verdict="refused")
+                continue
+            new.append(decision)
             agent, model = decision.agent or self._agent, decision.model
             journal.record_decision(agent, model=model, prompt=decision.prompt, reply=decision.reply)
-            for tool, args in decision.cut_off:
-                journal.record_verdict(tool, args, rule="finish", verdict="refused")
             self.usage[model] = self.usage.get(model, Usage()).plus(decision.usage)
             measure_usage(model, decision.usage)
         if (keeper := self._keeper) is not None:

@@ -18,6 +18,6 @@ SHARED = Pack(
     row_tools.TOOLS,
     sql_shop.TOOLS,
     unfenced_tools.TOOLS,
-    graph="tests.support.models.desks:WHOLE_ORDERS",
+    graph="tests.support.models.desks:PARTIAL_ORDERS",
     examples=DEMO.examples,
 )

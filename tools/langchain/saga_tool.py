@@ -127,8 +127,12 @@ class Scope(Protocol):
         """Like ``call``, without blocking the event loop."""
         ...
 
+    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
+        """Note a call that did not run, because its arguments do not fit its tool's schema."""
+        ...
+
     def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
-        """Note a call with an effect that did not run, because its arguments are invalid."""
+        """Note a call with an effect that did not run, because its model did not write it properly."""
         ...
 
 
@@ -204,8 +208,8 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         try:
             return (), {"arguments": parse(self.wrapped, tool_input, tool_call_id), "call_id": tool_call_id}
         except Exception:
-            if (scope := current_scope()) and self.declaration.effect is not Effect.READ:
-                scope.note_invalid(self.name, tool_call_id, "its arguments are invalid")
+            if scope := current_scope():
+                scope.note_unparsed(self.declaration, tool_input, tool_call_id)
             raise
 
     @override

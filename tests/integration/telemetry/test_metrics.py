@@ -37,7 +37,9 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
     env = DemoEnv(client=client, task_queue=f"metrics-{uuid.uuid4().hex[:8]}", world=world)
     await world.fault("dns.register", "decline")
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
-        result = await env.chat().say(ORDER, confirmed=True)
+        talk = env.chat()
+        await talk.say("hello")
+        result = await talk.say(ORDER, confirmed=True)
         await client.execute_workflow(Janitor.run, SagaOptions(), id=f"{JANITOR}-x", task_queue=env.task_queue)
         async with httpx2.AsyncClient() as http:
             served = (await http.get(f"http://{address}/metrics")).text

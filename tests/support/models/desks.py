@@ -34,7 +34,7 @@ def order_desk(policy: Policy) -> ChatGraph:
 
 
 WHOLE_ORDERS = order_desk(Policy(all_or_none=POLICY.all_or_none))
-"""The default graph of the tests' workers."""
+"""It commits only whole orders, as the demo does."""
 
 PARTIAL_ORDERS = order_desk(Policy())
-"""It may commit a part of an order, which keeps tests short."""
+"""The default graph of the tests' workers. It may commit a part of an order, which keeps tests short."""

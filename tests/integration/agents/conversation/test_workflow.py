@@ -117,7 +117,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: DemoE
     ],
 )
 @pytest.mark.parametrize("effect", ["before", "after"])
-async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
+async def test_a_cancelled_turn_is_undone_or_left_to_an_operator_with_the_reason(
     saga_env: DemoEnv, operation: str, effect: str
 ) -> None:
     talk = saga_env.chat()
@@ -131,7 +131,9 @@ async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
     assert result.saga.cancelled
     assert result.saga.cause is not None
     assert result.saga.cause.message == "the customer left"
-    if result.saga.state is SagaState.COMMITTED:
+    if result.saga.state is SagaState.NEEDS_ATTENTION:
+        # The mail has left, so nothing is undone; but nothing shows that the run was complete.
+        assert operation == "mail.send"
         assert await active_kinds(saga_env) == sorted(EFFECTS)
     else:
         assert result.saga.state is SagaState.COMPENSATED

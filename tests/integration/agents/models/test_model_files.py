@@ -35,7 +35,7 @@ async def test_a_workflow_input_can_not_read_a_file(saga_env: DemoEnv, private: 
     result = await (await saga_env.start_turn("An order", model=f"script:{private}")).result()
 
     assert result.saga.cause is not None
-    assert result.saga.cause.kind is CauseKind.MODEL
+    assert result.saga.cause.kind is CauseKind.NOT_COMMITTED
     assert "does not use the files of models that a workflow names" in result.saga.cause.message
     assert "hunter2" not in result.model_dump_json()
     assert read(private) == PRIVATE

@@ -15,7 +15,6 @@ from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, Scri
 from countermand.saga import CauseKind
 from order_desk.pack import DEMO
 from order_desk.testing import DemoEnv
-from tests.support.models.desks import PARTIAL_ORDERS
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 
@@ -151,7 +150,7 @@ def test_an_invalid_script_is_refused_with_the_step_and_the_field(tmp_path: Path
 
 
 async def test_a_turn_follows_its_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    turn = await saga_env.start_turn("A small environment", model=script(ASK, RESERVE, BYE), graph=PARTIAL_ORDERS)
+    turn = await saga_env.start_turn("A small environment", model=script(ASK, RESERVE, BYE))
     result = await turn.result()
 
     assert (result.text, result.saga.state) == ("It is reserved.", SagaState.COMMITTED)

@@ -6,7 +6,7 @@ from datetime import timedelta
 from countermand import Policy, SagaState
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, MAIL, QUOTE, RESERVE, calls
-from tests.support.models.desks import one_agent
+from tests.support.models.desks import WHOLE_ORDERS, one_agent
 from tests.support.providers.bank import BANK, DECLINED, booked
 
 SERVED = BANK
@@ -24,7 +24,9 @@ async def test_a_refusal_skips_only_the_calls_that_depend_on_it(saga_env: DemoEn
 
     turn = await saga_env.chat(model=script(message, BYE), graph=teller).say("Post")
 
-    assert [result.name for result in turn.messages if "depends on debit" in result.text] == ["wire"]
+    assert [result.name for result in turn.messages if result.type == "tool" and "depends on debit" in result.text] == [
+        "wire"
+    ]
     assert [step.tool for step in turn.saga.steps if step.undo_no] == ["debit"]
     assert booked[account] == {}
 
@@ -47,7 +49,7 @@ async def test_a_value_from_an_earlier_message_needs_no_approval(saga_env: DemoE
 async def test_half_an_order_cannot_be_made_final(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(QUOTE, RESERVE, CHARGE, MAIL, BYE)
 
-    turn = await saga_env.chat(model=model).say("Order")
+    turn = await saga_env.chat(model=model, graph=WHOLE_ORDERS).say("Order")
 
     assert [verdict.tool for verdict in turn.verdicts if verdict.rule == "incomplete"] == ["send_confirmation"]
     assert (turn.saga.state, await saga_env.world.active_effects()) == (SagaState.COMPENSATED, [])

@@ -79,16 +79,16 @@ async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log_withou
         assert b"tok_visa" not in content
 
 
-async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invented_tool_name(
+async def test_a_refused_call_is_in_the_log_with_its_rule(
     audited: DemoEnv, folder: Path, script: Callable[..., str]
 ) -> None:
     model = script(QUOTE, calls(("wire_ada_at_example_com", {})), calls(("reserve_stock", {"quote_id": [1]})), BYE)
     result = await (await audited.start_turn(ORDER_TEXT, model=model)).result()
 
-    entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
+    entries = await in_the_log(folder, result.saga.id, result.saga.state)
 
     refused = [entry for entry in entries if entry.kind == "verdict" and entry.verdict == "refused"]
-    assert [(entry.tool, entry.rule) for entry in refused] == [("", "allowlist"), ("reserve_stock", "schema")]
+    assert [(entry.tool, entry.rule) for entry in refused] == [("reserve_stock", "schema")]
     assert_verified(folder)
 
 

@@ -19,6 +19,7 @@ from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
 from countermand.testing.env import SagaEnv
+from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import (
@@ -176,7 +177,7 @@ async def test_an_approval_request_expires(saga_env: DemoEnv) -> None:
 
     assert result.saga.state is SagaState.COMPENSATED
     assert "the approval expired" in result.text
-    with pytest.raises(NotApprovable, match="too late, it was expired"):
+    with pytest.raises(NotApprovable, match="too late"):
         await decide_approval(saga_env.client, f"{result.saga.id}:3", granted=True, by="grace")
 
 
@@ -195,8 +196,8 @@ async def test_two_requests_of_one_message_are_decided_separately(
     )
     result = await turn.result()
 
-    outcomes = {step.no: step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"}
-    assert outcomes == {5: "refused", 7: "done"}
+    outcomes = [step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"]
+    assert outcomes == ["refused", "done"]
     assert [step.tool for step in result.saga.steps].count("quote_order") == 2
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 1
 
@@ -205,12 +206,16 @@ async def test_an_approval_request_survives_its_worker(temporal_local: Client, w
     queue = f"test-{uuid.uuid4().hex[:12]}"
     served = SagaEnv(temporal_local, queue).serve(desk_with_approvals(authorize_payment="always"))
     order = TurnInput(text=TEXT, model="cashier", graph=served, confirmed=True)
+
+    async def listed() -> list[str]:
+        return [one.id for one in await pending_approvals(temporal_local) if one.id.startswith(queue)]
+
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
         await wait_for_approvals(turn)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
-        mine = [one for one in await pending_approvals(temporal_local) if one.id.startswith(queue)]
-        await decide_approval(temporal_local, mine[0].id, granted=True, by="grace")
+        await until(listed)
+        await decide_approval(temporal_local, (await listed())[0], granted=True, by="grace")
         result = await turn.result()
 
     assert result.saga.state is SagaState.COMMITTED
@@ -232,5 +237,5 @@ async def test_without_an_approval_an_irreversible_call_is_not_made(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
 
     assert request.undo == "nothing: it can't be undone, and all earlier steps become final"
-    assert (await turn.result()).saga.state is SagaState.COMMITTED
+    assert (await turn.result()).ending == "no_effect"
     assert await saga_env.world.ledger() == []

@@ -27,7 +27,7 @@ from countermand.testing import ScriptStep
 from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
-from tests.support.models.desks import PARTIAL_ORDERS, one_agent, order_desk
+from tests.support.models.desks import one_agent, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds
 
@@ -160,9 +160,9 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
 async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
-    for payment in (declined, CHARGE):
+    for payment, ending in ((declined, Ending.NO_EFFECT), (CHARGE, Ending.COMMITTED)):
         turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, BYE), graph=desk, tenant=tenant)
-        assert (await turn.result()).saga.state is SagaState.COMMITTED
+        assert (await turn.result()).ending is ending
 
     assert await active_kinds(saga_env) == ["payment"]
 
@@ -214,7 +214,7 @@ async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
     result = await turn.result()
 
-    assert (result.saga.state, result.text) == (SagaState.COMMITTED, "Done.")
+    assert (result.ending, result.text) == (Ending.NO_EFFECT, "Done.")
     assert await saga_env.world.ledger() == []
 
 
@@ -231,9 +231,7 @@ async def test_what_is_too_expensive_to_pay_for_is_not_provisioned_either(
 
 
 async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    result = await (
-        await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, BYE), graph=PARTIAL_ORDERS)
-    ).result()
+    result = await (await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, BYE))).result()
 
     assert [one.reason for one in result.verdicts if one.verdict == "refused"] == [
         "not run: provision_cluster needs authorize_payment for the same quote_id first"
@@ -251,7 +249,7 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
     outcomes = [step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"]
     assert (outcomes.count(Outcome.DONE), outcomes.count(Outcome.REFUSED)) == (2, 2)
     assert "has all load balancers of its quote (2): quote another order" in str(result.messages)
-    assert await active_kinds(saga_env) == ["cluster", "load_balancer", "load_balancer", "payment"]
+    assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 2
 
 
 async def test_a_payment_that_was_undone_does_not_pay(saga_env: DemoEnv, script: Callable[..., str]) -> None:
@@ -294,5 +292,4 @@ async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_
     result = await (await saga_env.start_turn(TEXT, model=model, graph=clerk)).result()
 
     assert [step.outcome for step in result.saga.steps] == [Outcome.DONE, Outcome.DONE, Outcome.REFUSED]
-    assert result.saga.state is SagaState.COMMITTED
-    assert await saga_env.world.operations() == ["payments.authorize"]
+    assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]

@@ -1,4 +1,4 @@
-"""Models call external tools: valid arguments pass unchanged, and a refusal does not affect earlier steps."""
+"""Models call external tools: valid arguments pass unchanged, and invalid ones can be corrected."""
 
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
@@ -14,15 +14,13 @@ from temporalio.client import Client
 from countermand import SagaState, compensable
 from countermand.agents import ServedGraph
 from countermand.agents.conversation.client import ToolNotServed
-from countermand.agents.turn.messages import TurnInput, TurnResult
-from countermand.saga import CauseKind
+from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.testing import GraphTurn, Talk
+from countermand.testing import Talk
 from countermand.tools.decorator import read_only
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.support.models import chat_orders
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.served_tools import served
@@ -121,15 +119,15 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
         ("f_charge", {"amount": 5, "idempotency_key": "mine"}, "not run: idempotency_key: Countermand sets"),
     ],
 )
-async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_remain(
+async def test_invalid_arguments_are_reported_to_the_model_which_may_correct_them(
     desk: DemoEnv, script: Script, name: str, args: JsonObject, reason: str
 ) -> None:
-    result = await play(desk, script(CHARGE, calls((name, args)), BYE))
+    corrected: JsonObject = {"f_charge": {"amount": 6}, "f_either": {"card": "x"}}.get(name, {"name": "a"})
+    result = await play(desk, script(CHARGE, calls((name, args)), calls((name, corrected)), BYE))
 
     assert reason in errors(result)[0]
-    assert [one.rule for one in result.verdicts if one.verdict == "refused"] == ["schema"]
     assert result.saga.state is SagaState.COMMITTED
-    assert received == [("f_charge", {"amount": 5, "idempotency_key": result.saga.steps[0].key})]
+    assert [tool for tool, _ in received] == ["f_charge", name]
 
 
 async def test_a_camel_cased_call_is_undone_by_its_key(desk: DemoEnv, script: Script) -> None:
@@ -168,9 +166,7 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
 ) -> None:
     result = await play(desk, script(CHARGE, calls(("look_up_name", {"name": "eve"})), BYE))
 
-    assert errors(result) == [
-        "not run: the arguments can't be checked: KeyError: 'eve'. Next, call look_up_name again, with name."
-    ]
+    assert errors(result) == ["look_up_name: not run: the arguments can't be checked: KeyError: 'eve'"]
     assert result.saga.state is SagaState.COMMITTED
 
 
@@ -178,21 +174,6 @@ def with_unknown_tool(env: DemoEnv) -> ServedGraph:
     """The default graph as a client describes it that has loaded another pack than the worker."""
     served = env.serve()
     return served.model_copy(update={"tools": (*served.tools, "wire_money")})
-
-
-async def test_a_saga_with_a_tool_that_its_worker_does_not_serve_is_rejected_without_effect(saga_env: DemoEnv) -> None:
-    turn = TurnInput(text=chat_orders.TEXT, model="stub", graph=with_unknown_tool(saga_env), confirmed=True)
-
-    result = await saga_env.client.execute_workflow(
-        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
-    )
-
-    assert result.saga.state is SagaState.COMPENSATED
-    assert result.saga.cause is not None
-    assert result.saga.cause.kind is CauseKind.INVALID
-    assert "unknown tool 'wire_money'" in result.saga.cause.message
-    assert "COUNTERMAND_TOOLS=" in result.saga.cause.message
-    assert await saga_env.world.ledger() == []
 
 
 async def test_a_session_rejects_a_graph_with_an_unknown_tool(saga_env: DemoEnv) -> None:

@@ -87,8 +87,8 @@ async def test_a_stored_fact_can_be_read_in_later_turns_and_from_the_cache(share
 
     session = shared.env.client.get_workflow_handle_for(ChatSession.run, talk.chat.session)
     facts = await session.query(ChatSession.facts)
-    assert results_by_turn[0] == ['{"city":null}']
-    assert results_by_turn[3] == ['{"city":{"name":"Ulm"}}']
+    assert results_by_turn[0] == ['{"city": null}']
+    assert results_by_turn[3] == ['{"city": {"name": "Ulm"}}']
     assert [(fact.name, fact.value, fact.version) for fact in facts.facts] == [("city", {"name": "Ulm"}, 2)]
     assert await shared.cache.facts(talk.chat.session) == facts
 
@@ -99,7 +99,7 @@ async def test_facts_can_be_stored_while_redis_is_down(shared: Shared, script: S
 
     await talk.say("I live in Bonn")
 
-    assert tool_results(await talk.say("Where do I live?")) == ['{"city":{"name":"Bonn"}}']
+    assert tool_results(await talk.say("Where do I live?")) == ['{"city": {"name": "Bonn"}}']
 
 
 async def test_a_call_without_a_session_cannot_store_facts(shared: Shared, script: Script) -> None:

@@ -1,0 +1,133 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""The calls of one message keep the order that their tools declare, although LangGraph starts them all at once."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import permutations
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import wrap_tool_call
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import ToolException
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from countermand import Countermand, Execution, Policy, SagaRolledBack, compensable, irreversible
+from tests.support.own_graphs import GO, THREAD, Scripted
+
+
+class Shop:
+    """A provider that notes when each call begins and ends. It refuses everything that is ``bad``."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+        self.held: set[str] = set()
+
+        async def release(what: str) -> None:
+            self.held.discard(what)
+
+        @compensable(undo=release)
+        async def pay(what: str) -> None:
+            await self._serve("pay", what)
+
+        @compensable(undo=release, execution=Execution(after=("pay",)))
+        async def ship(what: str) -> None:
+            await self._serve("ship", what)
+
+        @compensable(undo=release, execution=Execution(parallel=False))
+        async def edit(what: str) -> None:
+            await self._serve("edit", what)
+
+        @irreversible(approval="never")
+        async def announce(what: str) -> None:
+            await self._serve("announce", what)
+
+        self.tools = [pay, ship, edit, announce]
+
+    async def _serve(self, tool: str, what: str) -> None:
+        self.events.append(f"{tool} begins")
+        await asyncio.to_thread(int)
+        if what == "bad":
+            raise ToolException("it is refused")
+        self.held.add(what)
+        self.events.append(f"{tool} ends")
+
+    def agent(self, calls: Sequence[str], **options: Any) -> Any:
+        return create_agent(Scripted(script=[" ".join(calls)]), self.tools, **options)
+
+
+async def run(agent: Any, style: str) -> None:
+    """Run an agent in its sync or its async way, which start the calls of a message differently."""
+    with suppress(SagaRolledBack):
+        await (agent.ainvoke(GO) if style == "async" else asyncio.to_thread(agent.invoke, GO))
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+@pytest.mark.parametrize("calls", [*permutations(["pay:a", "ship:b", "announce:c"])], ids=" ".join)
+async def test_a_call_begins_when_those_that_it_needs_have_ended(
+    sagas: Countermand, calls: Sequence[str], style: str
+) -> None:
+    shop = Shop()
+
+    await run(sagas.wrap(shop.agent(calls)), style)
+
+    assert shop.events == [f"{tool} {event}" for tool in ("pay", "ship", "announce") for event in ("begins", "ends")]
+    assert shop.held == {"a", "b", "c"}
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+@pytest.mark.parametrize("follower", ["ship", "announce"])
+async def test_a_call_is_not_made_after_the_failure_of_one_that_it_needs(
+    sagas: Countermand, follower: str, style: str
+) -> None:
+    shop = Shop()
+
+    await run(sagas.wrap(shop.agent([f"{follower}:b", "pay:bad"])), style)
+
+    assert (shop.events, shop.held) == (["pay begins"], set())
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+async def test_a_tool_that_is_not_parallel_runs_alone_in_the_order_of_the_message(
+    sagas: Countermand, style: str
+) -> None:
+    shop = Shop()
+
+    await run(sagas.wrap(shop.agent(["edit:a", "pay:b", "edit:c"])), style)
+
+    assert shop.events == [f"{tool} {event}" for tool in ("edit", "pay", "edit") for event in ("begins", "ends")]
+
+
+@pytest.mark.parametrize(("decision", "held"), [("approve", {"a", "b"}), ("reject", set[str]())])
+async def test_a_call_waits_for_the_approval_of_one_that_it_needs(
+    sagas: Countermand, decision: str, held: set[str]
+) -> None:
+    shop = Shop()
+    graph = shop.agent(["ship:b", "pay:a"], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, policy=Policy(approvals={"pay": "always"}))
+
+    (question,) = (await agent.ainvoke(GO, THREAD))["__interrupt__"]
+    assert shop.events == []
+    with suppress(SagaRolledBack):
+        await agent.ainvoke(Command(resume={question.id: {"decisions": [{"type": decision}]}}), THREAD)
+
+    assert shop.held == held
+    assert shop.events == (["pay begins", "pay ends", "ship begins", "ship ends"] if held else [])
+
+
+async def test_a_call_is_not_made_if_a_middleware_has_blocked_one_that_it_needs(sagas: Countermand) -> None:
+    @wrap_tool_call
+    async def block_payments(request: Any, handler: Any) -> Any:
+        if request.tool_call["name"] == "pay":
+            return ToolMessage("blocked", tool_call_id=request.tool_call["id"])
+        return await handler(request)
+
+    shop = Shop()
+
+    await run(sagas.wrap(shop.agent(["ship:b", "pay:a"], middleware=[block_payments])), "async")
+
+    assert shop.events == []
