@@ -266,8 +266,9 @@ class ScriptedModel(OfflineModel):
 
         Example::
 
-            model = ScriptedModel.from_messages(json.loads(Path("call.json").read_text()))
-            check(sagas.wrap(create_agent(model, tools)), *model.said, state=shop.orders)
+            messages = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Where to?"}]
+            model = ScriptedModel.from_messages(messages)
+            assert model.invoke(model.said[0]).text == "Where to?"
         """
         script = script_of(messages)
         return cls(steps=_STEPS.validate_python(script.steps), source="the recording", said=tuple(script.said))

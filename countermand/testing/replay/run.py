@@ -64,7 +64,8 @@ def replay_bundle(
 
     Example::
 
-        replay_bundle(agent, Path("sold_out.json"), real=["book"], state=agency.bookings)
+        def test_a_sold_out_trip_is_undone():
+            replay_bundle(agent, Path("sold_out.json"), real=["book_flight"], state=airline.bookings)
     """
     if fault and not ending:
         raise OptionInvalid('a run with a fault differs from its bundle: say how it must end, as ending="compensated"')
