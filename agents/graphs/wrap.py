@@ -34,7 +34,7 @@ from countermand.agents.graphs.deliveries import KeptResults, Result, Start
 from countermand.agents.graphs.run import Run
 from countermand.agents.graphs.tasks import MAY_CONTINUE
 from countermand.agents.graphs.threads import WRITER, Thread
-from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.model.errors import SagaFailed, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
@@ -261,7 +261,8 @@ class _Stream:
             if failure := error or (finished and finished.failure):
                 raise failure
             return
-        report, own_error = finished.report, None if isinstance(error, SagaRolledBack) else error
+        report = finished.report
+        own_error = None if isinstance(error, SagaRolledBack | SagaFailed) else error
         # A caller may try again after its own error, so that error must not hide an effect that remains.
         if own_error is not None and report.state is SagaState.COMPENSATED:
             raise finished.note_on(own_error)
@@ -275,7 +276,7 @@ class _Stream:
         if own_error or self._wrapping.on_rollback == "raise" or (state is not None and not added):
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
-            raise finished.note_on(rolled_back) from own_error or finished.failure
+            raise finished.note_on(rolled_back) from own_error or finished.failure or (error and error.__cause__)
         added = added or closing_messages([], report, finished.notice)
         yield from self._formatted("messages", (added[-1], {"langgraph_node": WRITER}))
         yield from self._formatted("updates", {WRITER: {"messages": added}})

@@ -27,30 +27,29 @@ class Shop:
         self.events: list[str] = []
         self.held: set[str] = set()
 
-        async def release(what: str) -> None:
+        def release(what: str) -> None:
             self.held.discard(what)
 
         @compensable(undo=release)
-        async def pay(what: str) -> None:
-            await self._serve("pay", what)
+        def pay(what: str) -> None:
+            self._serve("pay", what)
 
         @compensable(undo=release, execution=Execution(after=("pay",)))
-        async def ship(what: str) -> None:
-            await self._serve("ship", what)
+        def ship(what: str) -> None:
+            self._serve("ship", what)
 
         @compensable(undo=release, execution=Execution(parallel=False))
-        async def edit(what: str) -> None:
-            await self._serve("edit", what)
+        def edit(what: str) -> None:
+            self._serve("edit", what)
 
         @irreversible(approval="never")
-        async def announce(what: str) -> None:
-            await self._serve("announce", what)
+        def announce(what: str) -> None:
+            self._serve("announce", what)
 
         self.tools = [pay, ship, edit, announce]
 
-    async def _serve(self, tool: str, what: str) -> None:
+    def _serve(self, tool: str, what: str) -> None:
         self.events.append(f"{tool} begins")
-        await asyncio.to_thread(int)
         if what == "bad":
             raise ToolException("it is refused")
         self.held.add(what)

@@ -10,8 +10,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, Limit, Limits, Policy, SagaRolledBack, Team
-from countermand.agents import ModelUnavailable
+from countermand import Countermand, CountermandError, Limit, Limits, Policy, SagaRolledBack, Team
 from countermand.agents.context.messages import Notice, is_notice
 from countermand.saga import CauseKind
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
@@ -88,17 +87,15 @@ def test_a_summary_of_one_agent_shortens_the_conversation_for_all(team: Team, ag
 
 
 def test_a_team_without_a_model_says_so(team: Team, agency: Countermand) -> None:
-    with pytest.raises(Exception, match="the team has no model") as caught:
+    with pytest.raises(CountermandError, match="the team has no model"):
         team.build(agency).invoke(GO)
-
-    assert isinstance(caught.value.__cause__, ModelUnavailable)
 
 
 def test_an_agent_without_an_entry_in_the_limits_can_not_call_a_limited_tool(sagas: Countermand, desk: Desk) -> None:
     policy = Policy(limits=Limits(agents={"clerk": {"book": Limit(count=1)}}))
     misspelled = create_agent(Scripted(script=["book:flight"]), [desk.book], name="klerk")
 
-    with pytest.raises(SagaRolledBack, match="klerk"):
-        sagas.wrap(misspelled, policy=policy).invoke(GO)
+    state = sagas.wrap(misspelled, policy=policy).invoke(GO)
 
+    assert "clerk" in state["messages"][-2].text
     assert desk.made == []

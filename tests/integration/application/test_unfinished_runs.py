@@ -73,7 +73,7 @@ def assert_rolled_back(graph: Any, desk: Desk, why: str) -> None:
         ("llm", cut(finish_reason="insufficient_system_resource"), "unknown reason 'insufficient_system_resource'"),
         ("llm", cut(finish_reason="lengthstop"), "unknown reason"),
         ("llm", AIMessage("", response_metadata={"finish_reason": "stop"}), "gave no answer"),
-        ("llm", AIMessage("", invalid_tool_calls=[{"name": "search", "args": "{", "id": "1"}]), "not valid JSON"),
+        ("llm", AIMessage("", invalid_tool_calls=[{"name": "search", "args": "{", "id": None}]), "not valid JSON"),
     ],
 )
 def test_an_answer_that_ends_abnormally_rolls_back_in_any_node(

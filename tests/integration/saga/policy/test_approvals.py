@@ -237,5 +237,5 @@ async def test_without_an_approval_an_irreversible_call_is_not_made(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
 
     assert request.undo == "nothing: it can't be undone, and all earlier steps become final"
-    assert (await turn.result()).ending == "no_effect"
+    assert (await turn.result()).ending == "compensated"
     assert await saga_env.world.ledger() == []

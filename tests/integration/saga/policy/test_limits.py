@@ -160,7 +160,7 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
 async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
-    for payment, ending in ((declined, Ending.NO_EFFECT), (CHARGE, Ending.COMMITTED)):
+    for payment, ending in ((declined, Ending.COMPENSATED), (CHARGE, Ending.COMMITTED)):
         turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, BYE), graph=desk, tenant=tenant)
         assert (await turn.result()).ending is ending
 
@@ -214,7 +214,7 @@ async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
     result = await turn.result()
 
-    assert (result.ending, result.text) == (Ending.NO_EFFECT, "Done.")
+    assert (result.ending, result.text) == (Ending.COMPENSATED, "Done.")
     assert await saga_env.world.ledger() == []
 
 
