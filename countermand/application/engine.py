@@ -18,7 +18,7 @@ from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.runtime import Runtime
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Interceptor
+from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
 from countermand.agents.calls.engine import Engine, ToolActivities
@@ -115,6 +115,7 @@ class ApplicationEngine(Engine):
         self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
         self._read_options = partial(options_of, settings)
         self._interceptors, self._is_named, self._role = interceptors, is_named, role
+        self._graphs: dict[str, tuple[Graph, Begin]] = {}
         self._pid = os.getpid()
         self._stop = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -159,17 +160,10 @@ class ApplicationEngine(Engine):
 
     async def serve_graph(self, name: str, graph: Graph, begin: Begin, drain_seconds: float) -> None:
         """Run a graph for turns until the engine stops, in place of any earlier one of that name."""
-        from countermand.runtime.worker import graph_worker, plugin_of  # noqa: PLC0415 - see __init__
-
         client = await self.client()
-        plugin_of(client).graphs.add(name, graph, begin)
-        queue = queue_of_runs(self.task_queue, name)
-        if queue in self.before_exit:
-            return
-        worker = graph_worker(client, queue, deployment=self.deployment, drain=timedelta(seconds=drain_seconds))
-        working = asyncio.create_task(worker.run())
-        self.before_exit[queue] = lambda: asyncio.gather(worker.shutdown(), working)
+        self._graphs[name] = (graph, begin)
         self.drain_seconds = drain_seconds
+        self._start_graphs(client)
 
     async def failure(self) -> None:
         """Wait while the workers run, and raise the error that stops them."""
@@ -235,8 +229,30 @@ class ApplicationEngine(Engine):
             if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
                 await _check_namespace(client)
             async with self.worker_for_calls(client, self._interceptors):
+                self._start_graphs(client)
                 self._client.set_result(client)
-                await asyncio.Event().wait()
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await self._stop_graphs()
+
+    def _start_graphs(self, client: Client) -> None:
+        """Start a worker for each served graph that has none."""
+        from countermand.runtime.worker import graph_worker, plugin_of  # noqa: PLC0415 - see __init__
+
+        drain = timedelta(seconds=self.drain_seconds)
+        for name, (graph, begin) in self._graphs.items():
+            plugin_of(client).graphs.add(name, graph, begin)
+            queue = queue_of_runs(self.task_queue, name)
+            if queue not in self.before_exit:
+                worker = graph_worker(client, queue, deployment=self.deployment, drain=drain)
+                self.before_exit[queue] = partial(_stop, worker, asyncio.create_task(worker.run()))
+
+    async def _stop_graphs(self) -> None:
+        """Stop the graphs' workers, which use the connections of the other workers."""
+        queues = [queue_of_runs(self.task_queue, name) for name in self._graphs]
+        stops = [self.before_exit.pop(queue) for queue in queues if queue in self.before_exit]
+        await asyncio.gather(*(stop() for stop in stops), return_exceptions=True)
 
 
 class Engines:
@@ -264,6 +280,10 @@ class Engines:
                     del self._running[other]
                     threading.Thread(target=other.close, name="countermand-close").start()
             return engine
+
+
+async def _stop(worker: Worker, working: asyncio.Task[None]) -> None:
+    await asyncio.gather(worker.shutdown(), working)
 
 
 async def _check_namespace(client: Client) -> None:
