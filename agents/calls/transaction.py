@@ -180,6 +180,7 @@ class Transaction:
         shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
         served: Set if a worker makes its run for a turn.
         recorder: Set if its run is recorded or replayed.
+        model_calls: How many ``TurnMiddleware`` has counted since the user's last message.
         save_reads: Stores what its reads mean for the policy, while it runs a graph that has a thread.
     """
 
@@ -204,6 +205,7 @@ class Transaction:
         self.shown_undos: set[int] | None = None
         self.served: Served | None = None
         self.recorder: Recorder | None = None
+        self.model_calls = 0
         self.save_reads: Work[None] | None = None
         self._tools: dict[str, Definition] = {}
         self._script_tools: set[str] = set()

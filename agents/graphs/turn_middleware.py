@@ -19,6 +19,7 @@ from langgraph.errors import GraphBubbleUp
 from typing_extensions import override
 
 from countermand.agents.calls.scope import CallScope
+from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext
@@ -108,7 +109,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
     @contextmanager
     def _asking(self, request: _Request) -> Generator[str]:
         """Yield the name of the model to ask, if it has one. An error of the body becomes the cause of a rollback."""
-        if _answers_in_turn(request.messages) >= self._max_model_calls:
+        if _count_call(request.messages) > self._max_model_calls:
             why = f"the turn was stopped after {self._max_model_calls} model calls (max_model_calls)"
             raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=why))
         name = "" if self._keeps_model else self._own_model or _context_of(request).model
@@ -137,6 +138,18 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
 def _context_of(request: _Request) -> TurnContext:
     context: object = request.runtime.context
     return context if isinstance(context, TurnContext) else TurnContext()
+
+
+def _count_call(messages: Sequence[AnyMessage]) -> int:
+    """Count a model call, and return its number within the turn."""
+    earlier = _answers_in_turn(messages)
+    if not isinstance(scope := current_scope(), CallScope):
+        return earlier + 1
+    if earlier or any(is_notice(message, Notice.SUMMARY) for message in messages[-1:]):
+        # A summary may have replaced answers of this turn.
+        earlier = max(earlier, scope.transaction.model_calls)
+    scope.transaction.model_calls = earlier + 1
+    return earlier + 1
 
 
 def _answers_in_turn(messages: Sequence[AnyMessage]) -> int:
