@@ -138,9 +138,10 @@ async def test_a_shortened_conversation_is_still_found_in_the_cache(
         turns = MAX_CONVERSATION_BYTES // 2 // MAX_TEXT + 3
         for turn in range(turns):
             await talk.say(f"{turn} {'x' * (MAX_TEXT - 10)}")
-        counters = shared.cache.counters()
         context = await settled_context(shared.env.client, talk.chat.session)
+        counters = shared.cache.counters()
 
     assert len(context.messages) < 1 + 2 * turns
-    assert counters.hits_near == turns - 1
-    assert counters.misses_digest == counters.misses_version == 0
+    # Each turn but the first reads its context when it begins, and when it ends.
+    assert counters.hits_near >= 2 * (turns - 1)
+    assert counters.misses_absent == counters.misses_digest == counters.misses_version == 0

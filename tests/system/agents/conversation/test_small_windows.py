@@ -1,5 +1,6 @@
 """Conversations that outgrow their model's window."""
 
+import json
 import re
 from itertools import pairwise
 from typing import Any, Self
@@ -67,7 +68,7 @@ def _calls(last: BaseMessage, prompt: str) -> list[tuple[str, JsonObject]]:
     if last.text == "order":
         return [("quote_order", ORDER)]
     if isinstance(last, ToolMessage) and last.name == "quote_order":
-        return [("reserve_stock", {"quote_id": re.findall(r'"quote_id":"(.+?)"', last.text)[0]})]
+        return [("reserve_stock", {"quote_id": json.loads(last.text)["quote_id"]})]
     if last.text == "read":
         return [("read_manual", {})]
     if last.text == "cancel":
@@ -83,6 +84,7 @@ async def test_no_turn_fails_and_the_first_order_can_still_be_revoked(
     model = Forgetful(window=window, profile={"max_input_tokens": window} if known else None)
     async with chat_with(temporal_local, model, *TOOLS) as talk:
         order = await talk.say("order")
+        assert order.saga.state is SagaState.COMMITTED, order.saga.cause
         answers = {(await talk.say("my itinerary " * 400)).text for _ in range(turns)}
         assert len(await providers.active_effects()) == 1
         await talk.say("cancel")
@@ -103,11 +105,11 @@ async def test_a_message_that_exceeds_the_window_fails_only_its_own_turn(tempora
     assert ("too long" in first.text, second.text) == (True, "Noted.")
 
 
-async def test_a_result_that_exceeds_the_window_is_cut_for_the_model(temporal_local: Client) -> None:
+async def test_a_result_that_exceeds_the_window_is_summarized_for_the_model(temporal_local: Client) -> None:
     model = Forgetful(window=3_000)
     async with chat_with(temporal_local, model, "read_manual", pack=Pack(read_manual)) as talk:
         turn = await talk.say("read")
 
     assert (turn.text.endswith("Noted."), turn.saga.state) == (True, SagaState.COMMITTED)
-    assert "(cut: it had" in model.prompts[-1]
-    assert any("x" * 18_000 in message.text for message in turn.messages)
+    assert "Here is a summary" in model.prompts[-1]
+    assert "read_manual [done]" in model.prompts[-1]

@@ -5,7 +5,8 @@ from collections.abc import Callable
 import pytest
 from langchain_core.messages import ToolMessage
 
-from countermand import SagaState
+from countermand import Agent, SagaState
+from countermand.agents.models.clients import WINDOW
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
 from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.team import Team
@@ -134,15 +135,17 @@ async def test_a_customers_mail_is_read(saga_env: DemoEnv) -> None:
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_turn_that_reads_without_end_is_stopped(saga_env: DemoEnv, script: Callable[..., str]) -> None:
+async def test_a_turn_that_reads_without_end_is_stopped_although_it_is_summarized(
+    saga_env: DemoEnv, script: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(WINDOW, "16000")
     await saga_env.world.seed(letters=[{"sender": "ada@example.com", "subject": "Hello", "body": "x" * 19_000}])
-    read: tuple[str, JsonObject] = ("read_mail", {"sender": "ada@example.com"})
-    reads = calls(*[read] * 16)
-    result = await saga_env.chat(graph=CLERK, model=script(*[reads] * 39, BYE)).say("read it again and again")
+    reader = Team(agents=(Agent(name="reader", instructions="Read.", tools=("read_mail",)),), max_model_calls=8)
+    read = calls(("read_mail", {"sender": "ada@example.com"}))
+    result = await saga_env.chat(graph=built(reader), model=script(*[read] * 20)).say("read it again and again")
 
-    assert result.saga.cause is not None
-    assert "the saga is full" in result.saga.cause.message
-    assert len(result.model_dump_json(include={"messages"})) < 500_000
+    assert "stopped after 8 model calls" in result.text
+    assert len(result.saga.steps) == 8
     assert await saga_env.world.ledger() == []
 
 
