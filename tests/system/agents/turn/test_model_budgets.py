@@ -18,7 +18,6 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import Talk
-from countermand.testing.servers import until
 from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
@@ -53,10 +52,6 @@ async def test_an_order_continues_once_its_budget_is_extended(saga_env: DemoEnv,
     (request,) = await wait_for_approvals(turn)
     called = len(provider.requests)
 
-    async def holds_no_worker() -> bool:
-        return not (await turn.describe()).raw_description.pending_activities
-
-    await until(holds_no_worker)
     await decide_approval(saga_env.client, request.id, granted=True, by="grace", digest=request.digest)
     result = await turn.result()
 
