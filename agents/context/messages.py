@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from itertools import accumulate, takewhile
 from typing import Annotated, TypeVar
@@ -112,9 +112,10 @@ def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
     """Return a conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
 
     Consecutive AI messages, such as a reply and a rollback report, are merged. Blank messages get a placeholder text.
+    A call gets a valid name and a unique id: one that a provider rejects would make every later request fail.
     """
     joined: list[AnyMessage] = []
-    for message in messages:
+    for message in _with_valid_calls(messages):
         last = joined[-1] if joined else None
         match message:
             case AIMessage() if isinstance(last, AIMessage) and not last.tool_calls:
@@ -130,6 +131,36 @@ def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
 
 
 _NO_TEXT = "(no text)"
+
+_CALL_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
+_TOOL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
+_INVALID_NAME = "invalid_tool_name"
+
+
+def _with_valid_calls(messages: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
+    used_ids: set[str | None] = set()
+    replaced: dict[str | None, ToolCall] = {}
+    for message in messages:
+        match message:
+            case AIMessage(tool_calls=[_, *_] as calls):
+                valid = [_valid_call(call, used_ids) for call in calls]
+                replaced = {old["id"]: new for old, new in zip(calls, valid, strict=True) if new != old}
+                yield message.model_copy(update={"tool_calls": valid}) if replaced else message
+            case ToolMessage() if call := replaced.get(message.tool_call_id):
+                yield message.model_copy(update={"tool_call_id": call["id"], "name": call["name"]})
+            case _:
+                yield message
+
+
+def _valid_call(call: ToolCall, used_ids: set[str | None]) -> ToolCall:
+    """Return a call as providers accept it, and add its id to ``used_ids``."""
+    valid = call.copy()
+    if not _TOOL_NAME.fullmatch(call["name"]):
+        valid["name"] = _INVALID_NAME
+    if call["id"] in used_ids or not _CALL_ID.fullmatch(call["id"] or ""):
+        valid["id"] = f"renamed_{len(used_ids)}"
+    used_ids.add(valid["id"])
+    return valid
 
 
 def refusal_message(call: ToolCall, reason: str) -> ToolMessage:

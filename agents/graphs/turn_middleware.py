@@ -19,7 +19,7 @@ from langgraph.errors import GraphBubbleUp
 from typing_extensions import override
 
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.context.messages import Notice, is_notice, provider_messages
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext
@@ -94,7 +94,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], _Response]) -> Any:
         with self._asking(request) as name:
             request = _prepared(request, self._model_named(name) if name else request.model)
-            ask: Any = partial(self._retries.wrap_model_call, handler=handler)
+            ask: Any = partial(self._retries.wrap_model_call, handler=partial(_send, handler))
             return _summaries(request).wrap_model_call(request, ask)
 
     @override
@@ -103,7 +103,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             # Loading a provider's client takes seconds, and other runs share this event loop.
             model = await asyncio.to_thread(self._model_named, name) if name else request.model
             request = _prepared(request, model)
-            ask: Any = partial(self._retries.awrap_model_call, handler=handler)
+            ask: Any = partial(self._retries.awrap_model_call, handler=partial(_send, handler))
             return await _summaries(request).awrap_model_call(request, ask)
 
     @contextmanager
@@ -173,6 +173,11 @@ def _prepared(request: _Request, model: BaseChatModel) -> _Request:
     if _context_of(request).confirmed:
         request = request.override(system_message=SystemMessage(f"{request.system_prompt or ''}\n{CONFIRMED}\n"))
     return request
+
+
+def _send(handler: Callable[[_Request], object], request: _Request) -> Any:  # noqa: ANN401 - a response, or its awaitable
+    """Make a request in the form that providers accept. The state keeps the messages as they are."""
+    return handler(request.override(messages=provider_messages(request.messages)))
 
 
 def _summaries(request: _Request) -> LedgerSummaryMiddleware:
