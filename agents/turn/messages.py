@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Annotated
 
-from langchain_core.messages import AnyMessage, ToolMessage
+from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
@@ -13,6 +13,7 @@ from temporalio.exceptions import FailureError
 
 from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message, Notice, Withdrawn, as_notice
+from countermand.agents.models.answers import refusal_of, why_incomplete
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.served import ServedGraph
 from countermand.cache.values import ContextRef
@@ -32,6 +33,8 @@ TOOL_MISSING = "ToolMissing"
 """The type of the error for a graph that uses a tool which the worker does not serve."""
 
 LINE_WAITS = "countermand.line_waits"
+
+_NO_ANSWER = "The model gave no answer."
 
 
 # The start input of a turn.
@@ -132,8 +135,8 @@ class TurnResult(Frozen):
     def text(self) -> str:
         """The answer to the user."""
         # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
-        said = [each.text for each in self.messages if not (isinstance(each, ToolMessage) and each.status == "error")]
-        answer = "".join(said[-1:]) or "The model gave no answer."
+        said = [each for each in self.messages if not (isinstance(each, ToolMessage) and each.status == "error")]
+        answer = _shown(said[-1]) if said else _NO_ANSWER
         if self.open_until is None:
             return answer
         return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
@@ -144,6 +147,18 @@ class TurnResult(Frozen):
         if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN} or undid_nothing(self.saga):
             return self.messages
         return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
+
+
+def _shown(last: AnyMessage) -> str:
+    """The text of a turn's last message. An answer that has not ended normally must not look complete."""
+    has_text = bool(last.text.strip())
+    if not isinstance(last, AIMessage) or not (why := why_incomplete(last)):
+        return last.text if has_text else _NO_ANSWER
+    if has_text:
+        return f"{last.text} … (cut: {why})"
+    sentence = why[0].upper() + why[1:]
+    refusal = refusal_of(last)
+    return f"{sentence}: {refusal}" if refusal else f"{sentence}."
 
 
 @activity.defn(name="result_of_turn")
