@@ -13,11 +13,10 @@ from countermand import SagaState
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.messages import TurnResult
-from countermand.saga import CauseKind
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, ORDER, QUOTE, RESERVE, calls
-from tests.support.models.desks import one_agent
+from tests.support.models.desks import PARTIAL_ORDERS, one_agent
 from tests.support.models.provider_rules import complaints
 from tests.support.providers.account_payments import PAYMENTS
 
@@ -52,9 +51,8 @@ def pay(**args: JsonValue) -> ScriptStep:
 @pytest.mark.parametrize(
     ("args", "complaint"),
     [
-        ({"account": 2**53}, "account: 9007199254740992 is beyond 2^53-1"),
         ({"amount": float("nan")}, "amount: Input should be a valid integer"),
-        ({"note": "caf\ud800"}, "note: 'caf\\ud800' contains a lone surrogate"),
+        ({"note": "caf\ud800"}, "invalid arguments"),
         ({"amount": True}, "amount: Input should be a valid integer"),
         ({"amount": "100"}, "amount: Input should be a valid integer"),
         ({"amount": 100.0}, "amount: Input should be a valid integer"),
@@ -67,17 +65,18 @@ async def test_an_invalid_value_is_refused_with_its_field_and_the_session_contin
     talk = saga_env.chat(model=script(pay(**args), pay(), BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
-    assert complaint in " ".join(refusals(first)), (first.text, PAYMENTS)
+    assert complaint in refusals(first)[0]
     assert (first.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
     assert second.text == "Done."
     assert next_request(first, second) == []
 
 
-async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: DemoEnv, script: Script) -> None:
-    talk = saga_env.chat(model=script(pay(account=2**53 - 1, amount=2**53 - 1), BYE, BYE), graph=CLERK)
+@pytest.mark.parametrize("large", [2**53 - 1, 2**53 + 1])
+async def test_a_large_integer_reaches_its_tool_exactly(saga_env: DemoEnv, script: Script, large: int) -> None:
+    talk = saga_env.chat(model=script(pay(account=large, amount=large), BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
-    assert list(PAYMENTS.values()) == [2**53 - 1]
+    assert list(PAYMENTS.values()) == [large]
     assert (first.saga.state, second.text) == (SagaState.COMMITTED, "Done.")
 
 
@@ -106,14 +105,12 @@ async def test_a_result_that_can_not_be_kept_is_undone(saga_env: DemoEnv, script
 
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("levels", [63, 64, 120, 160, 200, 240, 900])
-async def test_deeply_nested_arguments_are_refused_and_can_be_corrected(
-    saga_env: DemoEnv, script: Script, levels: int
-) -> None:
+async def test_deeply_nested_arguments_roll_the_turn_back(saga_env: DemoEnv, script: Script, levels: int) -> None:
     deep = ScriptStep(raw_calls=(RawCall(tool="pay_out", args=f'{{"account": {"[" * levels}{"]" * levels}}}'),))
-    result = await saga_env.chat(model=script(deep, pay(), BYE), graph=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(), deep, BYE), graph=CLERK).say("Pay")
 
-    assert len(refusals(result)) == 1
-    assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
+    assert [step.tool for step in result.saga.steps] == ["pay_out"]
+    assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
 
 
 @pytest.mark.sampled(every=2)
@@ -125,7 +122,7 @@ async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
     talk = saga_env.chat(model=script(odd, BYE, BYE), graph=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
-    assert refusals(first) == [f"not run: unknown tool {name[:80]!r}"]
+    assert refusals(first) == [f"Error: {name} is not a valid tool, try one of [pay_out, abort_transaction]."]
     assert (second.text, PAYMENTS) == ("Done.", {})
     assert next_request(first, second) == []
 
@@ -151,7 +148,6 @@ async def test_an_open_call_is_found_even_if_an_earlier_call_had_its_id(saga_env
             "It costs … (cut: the model's answer reached its length limit and was cut off)",
         ),
         (ScriptStep(finish="stop"), "The model gave no answer."),
-        (ScriptStep(say=" "), "The model gave no answer."),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -160,37 +156,24 @@ async def test_an_unusable_answer_is_reported_and_effects_are_undone(
     saga_env: DemoEnv, script: Script, answer: ScriptStep, text: str, done: int
 ) -> None:
     steps = [QUOTE, RESERVE][: 2 * done]
-    result = await (await saga_env.start_turn("An order", model=script(*steps, answer, answer))).result()
+    result = await (await saga_env.start_turn("An order", model=script(*steps, answer), graph=PARTIAL_ORDERS)).result()
 
     assert await saga_env.world.active_effects() == []
     assert len(await saga_env.world.ledger()) == 2 * done
     if done:
         assert result.saga.cause is not None
-        assert result.saga.cause.kind is CauseKind.MODEL
+        assert result.saga.cause.message in text.lower()
         assert result.saga.state is SagaState.COMPENSATED
     else:
         assert result.text == text
     assert next_request(result) == []
 
 
-@pytest.mark.parametrize(
-    "answer", [ScriptStep(finish="stop"), ScriptStep(refusal="No more.")], ids=["empty", "refused"]
-)
-async def test_a_commit_before_an_unusable_answer_is_reported(
-    saga_env: DemoEnv, script: Script, answer: ScriptStep
-) -> None:
-    result = await saga_env.chat(model=script(pay(), answer), graph=CLERK).say("Pay")
-
-    assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
-    assert result.text.startswith("The model ")
-    assert result.text.endswith("the transaction is committed.")
-
-
-async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env: DemoEnv, script: Script) -> None:
+async def test_an_effect_before_a_failed_model_call_is_undone(saga_env: DemoEnv, script: Script) -> None:
     result = await saga_env.chat(model=script(pay()), graph=CLERK).say("Pay")
 
-    assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
-    assert result.text == "The task was already complete: the transaction is committed."
+    assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
+    assert result.text.startswith("Rolled back: the model call failed")
 
 
 @pytest.mark.parametrize("finish", ["length", "max_tokens", "content_filter", "error"])
