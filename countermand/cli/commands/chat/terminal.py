@@ -45,7 +45,14 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import (
+    ApprovalRequest,
+    PendingStep,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+    undid_nothing,
+)
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report
@@ -191,9 +198,7 @@ class Terminal:
             self._show_refused(result.verdicts)
             answer = stdout()
             answer.print(result.text, soft_wrap=not answer.is_terminal)
-            # Whoever runs a command is an operator.
-            if (cause := result.saga.cause) and cause.for_customer(result.saga.id) != cause:
-                self._console.print(f"cause: {one_line(cause.explanation)}", style="yellow", soft_wrap=True)
+            self._show_cause(result)
             self._show_residuals(result.saga)
         self._open = result.saga.id if result.open_until else None
         return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
@@ -213,6 +218,17 @@ class Terminal:
             if verdict.verdict == "refused":
                 reason = verdict.reason.removeprefix("not run: ")
                 self._console.print(f"{verdict.tool} was refused: {one_line(reason)}", style="yellow", soft_wrap=True)
+
+    def _show_cause(self, result: TurnResult) -> None:
+        """Show why a turn did not commit, if its answer does not say it. Whoever runs a command is an operator."""
+        cause = result.saga.cause
+        if cause is None:
+            return
+        is_withheld = cause.for_customer(result.saga.id) != cause
+        has_shown_refusal = any(verdict.verdict == "refused" for verdict in result.verdicts)
+        # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback.
+        if is_withheld or (undid_nothing(result.saga) and not has_shown_refusal):
+            self._console.print(f"cause: {one_line(cause.explanation)}", style="yellow", soft_wrap=True)
 
     def _fail(self, message: str) -> int:
         self._console.print(f"error: {one_line(message)}", style="red", soft_wrap=True)
