@@ -121,7 +121,7 @@ async def test_a_models_invalid_calls_are_refused_and_have_no_effect(
     ran = await order(commands, "--model", model)
 
     turn = turn_of(ran)
-    assert (ran.code, turn.ending, turn.text, turn.saga.steps) == (5, Ending.NO_EFFECT, "I give up.", ())
+    assert (ran.code, turn.ending, turn.text, turn.saga.steps) == (3, Ending.COMPENSATED, "I give up.", ())
     assert await embedded_world.ledger() == []
 
 
@@ -132,8 +132,8 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 
     ran = await commands.run("chat", "--model", model, "-m", ORDER)
 
-    assert (ran.code, ran.out) == (5, "I give up.\n")
-    assert ran.err == ("reserve_stock was refused: invalid arguments: quote_id: Input should be a valid string\n")
+    assert (ran.code, ran.out) == (3, "I give up.\n")
+    assert ran.err == "cause: reserve_stock: not run: invalid arguments: quote_id: Input should be a valid string\n"
 
 
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
