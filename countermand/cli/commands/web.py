@@ -50,8 +50,9 @@ async def web(
 ) -> int:
     """Serve the page until a signal stops the command."""
     responder = choose_responder(graph, team, leave_to_workers=True)
-    settings, tools, served = responder
+    settings, tools, served, _ = responder
     chosen = responder.choose_model(model)
+    responder.start()
     has_users = users is not None or bool(settings.oidc_issuer)
     if (url or host not in _LOOPBACK) and not has_users:
         option = f"--url {url}" if url else f"--host {host}"

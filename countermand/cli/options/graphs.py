@@ -1,6 +1,6 @@
 """How a command names the user's graph or application, and the model that answers."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
@@ -48,11 +48,16 @@ class Application(NamedTuple):
 
 
 class Responder(NamedTuple):
-    """The graph that answers messages and lines, and where."""
+    """The graph that answers messages and lines, and where.
+
+    Attributes:
+        start: Serves the graph until the process exits, unless workers do. It may start servers: check options first.
+    """
 
     settings: Settings
     tools: Pack
     graph: ServedGraph
+    start: Callable[[], None] = lambda: None
 
     @property
     def task_queue(self) -> str:
@@ -102,7 +107,7 @@ class Responder(NamedTuple):
 def choose_responder(
     graph: str | None, team: str | None = None, *, leave_to_workers: bool = False, private: bool = False
 ) -> Responder:
-    """Load the graph that the options name, and serve it until the process exits. Raises ``CountermandError``.
+    """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
     Without a name it is the graph of a pack, which every worker serves.
 
@@ -122,9 +127,13 @@ def choose_responder(
         from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
 
         at_exit.enter_context(isolated(sagas))
-    at_exit.callback(sagas.close)
-    print_progress(f"Starting {team or name} …")
-    return Responder(sagas.settings, sagas.tools, sagas.serve(loaded, name=name))
+
+    def start() -> None:
+        at_exit.callback(sagas.close)
+        print_progress(f"Starting {team or name} …")
+        sagas.serve(loaded, name=name)
+
+    return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name), start)
 
 
 def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, ChatGraph, str]":

@@ -61,6 +61,7 @@ def chat(
     responder = choose_responder(graph, team)
     # An existing session keeps its model: the default is only needed for a new one.
     chosen = responder.choose_model(model) if model or session is None else None
+    responder.start()
     options = f" --graph {graph}" if graph else ""
     options += f" --team {team}" if team else ""
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
@@ -91,7 +92,7 @@ async def _connect(
     stack: AsyncExitStack, responder: Responder, *, session: str, model: str | None
 ) -> tuple[Chat, Simulator | None]:
     """Start or continue a session. An existing one keeps its graph and model; others are rejected."""
-    settings, tools, graph = responder
+    settings, tools, graph, _ = responder
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))

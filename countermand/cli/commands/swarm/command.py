@@ -103,8 +103,9 @@ async def run(
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
     responder = choose_responder(graph, team, private=dry_run)
-    settings, tools, served = responder
+    settings, tools, served, _ = responder
     chosen = responder.choose_model(model)
+    responder.start()
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
         read = _read(file, tools, encoding, prompt)
@@ -165,6 +166,8 @@ async def resume(
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
     responder = choose_responder(graph, team) if graph or team or default_graph() else None
+    if responder:
+        responder.start()
     settings = responder.settings if responder else Settings()
     async with temporal_client(settings) as client:
         start = await read_start_state(client, batch)
