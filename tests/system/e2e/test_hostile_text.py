@@ -50,6 +50,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "history", "replay", file, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
     yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
+    yield "replay", "record", HOSTILE
     yield "replay", "run", HOSTILE
     for form in ("json", "html", "csv"):
         yield "swarm", "report", name, "--format", form
