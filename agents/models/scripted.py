@@ -230,7 +230,7 @@ def load_script(path: Path) -> tuple[ScriptStep, ...]:
 class ScriptedModel(OfflineModel):
     """Answers by a script. The conversation determines the next step, so that a retry gets the same answer.
 
-    Args:
+    Attributes:
         steps: The script.
         source: The script's name in errors.
         said: The user's messages that the script answers, if it was made from a conversation.
