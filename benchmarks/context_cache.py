@@ -23,7 +23,7 @@ from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
 
 from countermand.agents.context.store import ConversationStore
-from countermand.cache.connection import Connection
+from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
@@ -170,7 +170,8 @@ def serve(redis_url: str, listener: socket.socket) -> None:
     """Run the MCP server, in a separate process."""
 
     async def until_stopped() -> None:
-        async with Connection(redis_url) as connection:
+        # As in ``cache serve``, a slow Redis is no miss.
+        async with Connection(redis_url, ConnectionOptions(budget=1)) as connection:
             server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection))
             server.tool(empty)
             door = Door({token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6))
