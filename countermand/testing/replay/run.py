@@ -11,6 +11,7 @@ from langgraph.store.memory import InMemoryStore
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
+from countermand.agents.serving.state import takes_turn_context
 from countermand.application.client import Countermand
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -53,7 +54,7 @@ def replay_bundle(
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
         fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since
-            the run is then not compared with the bundle.
+            the run is compared with the bundle only up to the fault.
         volatile: A regular expression for arguments that change from run to run, such as today's date.
         context: The graph's runtime context, if the recorded JSON is not sufficient.
         record: Call the real model and tools instead, and replace the bundle. Ignored with a ``fault``.
@@ -134,7 +135,7 @@ class Replay:
             graph = graph.copy({"store": InMemoryStore()})
         conversation = Conversation(
             graph,
-            context=self._options.context or bundle.runs.inputs[0].context,
+            context=self._options.context or self._recorded_context(graph),
             recorder=player,
             principal=None if bundle.principal == ANONYMOUS else bundle.principal,
             approves=player.approves,
@@ -149,6 +150,13 @@ class Replay:
         if self._options.fault:
             await watched.end_sagas()
         return await final_report(watched.client, started[-1])
+
+    def _recorded_context(self, graph: Graph) -> object:
+        context = self._bundle.runs.inputs[0].context
+        if isinstance(context, dict) and takes_turn_context(graph) and not self._options.record:
+            # The bundle answers for any model, so the recorded one needs neither its package nor its script.
+            return context | {"model": ""}
+        return context
 
     async def _report(self, saga: SagaReport | None, player: Player, watched: WatchedRun) -> ReplayReport:
         if saga is None:
@@ -174,8 +182,7 @@ class Replay:
         then = now if self._options.record else self._bundle
         comparison = Comparison(then, now, player, self._options.ending)
         if injector.target is not None:
-            # After a fault, the run is meant to differ.
-            return comparison.wrong_ending()
+            return comparison.difference_up_to(injector.target.call.step_no)
         if difference := self._unrecorded_call(player) or comparison.first_difference():
             return difference
         if self._options.fault:

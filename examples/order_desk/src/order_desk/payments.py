@@ -73,6 +73,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     probe=_find_payment,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
+    alternatives=["card_token"],
     execution=Execution(independent_undo=True),
     monitoring=Monitoring(list_effects=_list_authorizations, money="hold"),
 )
