@@ -50,9 +50,9 @@ async def web(
 ) -> int:
     """Serve the page until a signal stops the command."""
     responder = choose_responder(graph, team, leave_to_workers=True)
-    settings, tools, served, _ = responder
+    settings = responder.settings
+    served = responder.graph
     chosen = responder.choose_model(model)
-    responder.start()
     has_users = users is not None or bool(settings.oidc_issuer)
     if (url or host not in _LOOPBACK) and not has_users:
         option = f"--url {url}" if url else f"--host {host}"
@@ -67,6 +67,7 @@ async def web(
     # Loopback needs a token too: it is open to every user of the machine.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
     door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
+    responder.start()
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
         endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
@@ -74,7 +75,7 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(
-            client=await connect(endpoints, settings=settings, tools=tools),
+            client=await connect(endpoints, settings=settings, tools=responder.tools),
             task_queue=responder.task_queue,
             session="",
             model=chosen,
@@ -82,7 +83,7 @@ async def web(
             options=options_of(settings),
             feed=feed,
         )
-        if simulator := tools.simulator_for(served.tools, endpoints.world_url):
+        if simulator := responder.tools.simulator_for(served.tools, endpoints.world_url):
             stack.push_async_callback(simulator.aclose)
         site = Site(
             template=template,

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
@@ -47,7 +48,8 @@ class Application(NamedTuple):
     name: str
 
 
-class Responder(NamedTuple):
+@dataclass(frozen=True)
+class Responder:
     """The graph that answers messages and lines, and where.
 
     Attributes:
@@ -57,7 +59,7 @@ class Responder(NamedTuple):
     settings: Settings
     tools: Pack
     graph: ServedGraph
-    start: Callable[[], None] = lambda: None
+    start: Callable[[], None] = field(default=lambda: None)
 
     @property
     def task_queue(self) -> str:

@@ -92,11 +92,12 @@ async def _connect(
     stack: AsyncExitStack, responder: Responder, *, session: str, model: str | None
 ) -> tuple[Chat, Simulator | None]:
     """Start or continue a session. An existing one keeps its graph and model; others are rejected."""
-    settings, tools, graph, _ = responder
+    settings = responder.settings
+    graph = responder.graph
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints, settings=settings, tools=tools)
+    client = await connect(endpoints, settings=settings, tools=responder.tools)
     began = await read_session(client, session)
     if began is not None:
         if began.graph.authority != graph.authority:
@@ -121,6 +122,6 @@ async def _connect(
         options=options_of(settings),
         feed=Feed(redis),
     )
-    if simulator := tools.simulator_for(graph.tools, endpoints.world_url):
+    if simulator := responder.tools.simulator_for(graph.tools, endpoints.world_url):
         stack.push_async_callback(simulator.aclose)
     return talk, simulator

@@ -103,12 +103,12 @@ async def run(
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
     responder = choose_responder(graph, team, private=dry_run)
-    settings, tools, served, _ = responder
+    settings = responder.settings
     chosen = responder.choose_model(model)
     responder.start()
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
-        read = _read(file, tools, encoding, prompt)
+        read = _read(file, responder.tools, encoding, prompt)
     read = read.model_copy(update={"lines": responder.check_lines(read.lines)})
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
@@ -131,7 +131,7 @@ async def run(
             batch=ref,
             file=file_name,
             model=chosen,
-            graph=served,
+            graph=responder.graph,
             principal=Principal(user=local_user()),
             options=options_of(settings),
             concurrency=concurrency,

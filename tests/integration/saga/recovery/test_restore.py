@@ -137,7 +137,7 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     held, again = await hold_everything(client), await hold_everything(client)
 
     assert {*held.sagas} == {*again.sagas} == {revoked, lost, healing.id, turn, unbegun}
-    assert {*held.stopped} == {busy.chat.session, "swarm/b"}
+    assert {*held.stopped} == {busy.chat.session, f"{busy.chat.session}/m1", "swarm/b"}
     listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
     assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
     async with build_worker(client, task_queue=env.task_queue):

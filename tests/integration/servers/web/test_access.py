@@ -19,6 +19,7 @@ from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.saga import PlannedSaga
 from countermand.saga.model.types import JsonObject
 from countermand.saga.planned import execute_plan
+from countermand.runtime.worker import plugin_of
 from countermand.servers.access.mcp import http_config
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
@@ -132,12 +133,13 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
     }
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(Connection(page_valkey.url, PATIENT))
-        server = create_server(TemporalSessions(shop.served.client), ContextCache(redis), Feed(redis))
+        conversations = plugin_of(shop.served.client).conversations
+        server = create_server(TemporalSessions(shop.served.client, conversations), ContextCache(redis), Feed(redis))
         assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
         listener = stack.enter_context(listen())
         config = http_config(server, shop.served.site.door, TOOL_RULES)
         await stack.enter_async_context(serve_app(config, listener))
-        await until(TemporalSessions(shop.served.client, tenant=shop.tenant).list_sessions)
+        await until(TemporalSessions(shop.served.client, conversations, tenant=shop.tenant).list_sessions)
 
         async def readers(request: JsonObject, text: str) -> set[str]:
             url = f"{url_of(listener)}/mcp"
