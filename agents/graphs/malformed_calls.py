@@ -25,7 +25,7 @@ _CUT_OFF = "countermand_cut_off"
 """The only argument that is left to a call that must not run. A checkpoint keeps it, for any later process."""
 
 _AGAIN = "this call may be incomplete, and was not run: make it again"
-_NOT_JSON = "the arguments of a call in the model's answer were not valid JSON"
+_NOT_JSON = "the model's answer has a call whose arguments are not valid JSON"
 _SAME_ID = "different calls of the model's answer had the same id"
 
 
@@ -83,9 +83,8 @@ class MalformedCalls:
         """Raise ``ValidationError``, which a ``ToolNode`` gives to the model, if a call must not run."""
         if _CUT_OFF in args or any(_is_same(call, name, args, call_id) for call in self._incomplete):
             if self._tools.has_effect(name, in_subgraph=True):
-                (current_scope() or self._scope).note_invalid(
-                    name, call_id, "the model did not finish writing this call"
-                )
+                why = _NOT_JSON if args.get(_CUT_OFF) == _NOT_JSON else "the model did not finish writing this call"
+                (current_scope() or self._scope).note_invalid(name, call_id, why)
             _reject(name, _AGAIN)
         if call_id in self._made_once:
             _reject(name, "this call is a copy of another with the same id, and was not run")
