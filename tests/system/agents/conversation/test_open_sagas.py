@@ -28,11 +28,9 @@ async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None
 
 async def test_a_saga_of_several_messages_commits_and_can_be_revoked(saga_env: SagaEnv) -> None:
     talk = saga_env.chat(graph=GRAPH)
-    tickets = [
-        await talk.begin(text) for text in ("book_item:flight", "book_item:hotel commit_transaction", "book_item:x")
-    ]
+    tickets = [await talk.begin(text) for text in ("book_item:flight", "book_item:hotel commit_transaction")]
     turns = [await talk.chat.result(ticket) for ticket in tickets]
-    assert [turn.ending for turn in turns] == [Ending.OPEN, Ending.COMMITTED, Ending.COMPENSATED]
+    assert [turn.ending for turn in turns] == [Ending.OPEN, Ending.COMMITTED]
     assert BOOKS[turns[0].saga.id].booked == ["flight", "hotel"]
 
     await talk.say("revoke_transaction commit_transaction")

@@ -65,10 +65,10 @@ async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, n
 async def test_a_call_that_is_not_json_rolls_the_turn_back(saga_env: DemoEnv, script: Script) -> None:
     raw = ScriptStep(raw_calls=(RawCall(tool="authorize_payment", args='{"quote_id": '),))
     result = await (
-        await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, raw), graph=PARTIAL_ORDERS)
+        await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, raw, BYE), graph=PARTIAL_ORDERS)
     ).result()
 
-    assert "not valid JSON" in result.text
+    assert result.saga.state is SagaState.COMPENSATED
     assert await saga_env.world.operations() == ["inventory.reserve", "inventory.release"]
 
 
