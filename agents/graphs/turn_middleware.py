@@ -19,6 +19,7 @@ from langgraph.errors import GraphBubbleUp
 from typing_extensions import override
 
 from countermand.agents.calls.scope import CallScope
+from countermand.agents.context.messages import Notice, is_notice, provider_messages
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext
@@ -93,7 +94,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], _Response]) -> Any:
         with self._asking(request) as name:
             request = _prepared(request, self._model_named(name) if name else request.model)
-            ask: Any = partial(self._retries.wrap_model_call, handler=handler)
+            ask: Any = partial(self._retries.wrap_model_call, handler=partial(_send, handler))
             return _summaries(request).wrap_model_call(request, ask)
 
     @override
@@ -102,13 +103,13 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             # Loading a provider's client takes seconds, and other runs share this event loop.
             model = await asyncio.to_thread(self._model_named, name) if name else request.model
             request = _prepared(request, model)
-            ask: Any = partial(self._retries.awrap_model_call, handler=handler)
+            ask: Any = partial(self._retries.awrap_model_call, handler=partial(_send, handler))
             return await _summaries(request).awrap_model_call(request, ask)
 
     @contextmanager
     def _asking(self, request: _Request) -> Generator[str]:
         """Yield the name of the model to ask, if it has one. An error of the body becomes the cause of a rollback."""
-        if _answers_in_turn(request.messages) >= self._max_model_calls:
+        if _count_call(request.messages) > self._max_model_calls:
             why = f"the turn was stopped after {self._max_model_calls} model calls (max_model_calls)"
             raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=why))
         name = "" if self._keeps_model else self._own_model or _context_of(request).model
@@ -139,6 +140,18 @@ def _context_of(request: _Request) -> TurnContext:
     return context if isinstance(context, TurnContext) else TurnContext()
 
 
+def _count_call(messages: Sequence[AnyMessage]) -> int:
+    """Count a model call, and return its number within the turn."""
+    earlier = _answers_in_turn(messages)
+    if not isinstance(scope := current_scope(), CallScope):
+        return earlier + 1
+    if earlier or any(is_notice(message, Notice.SUMMARY) for message in messages[-1:]):
+        # A summary may have replaced answers of this turn.
+        earlier = max(earlier, scope.transaction.model_calls)
+    scope.transaction.model_calls = earlier + 1
+    return earlier + 1
+
+
 def _answers_in_turn(messages: Sequence[AnyMessage]) -> int:
     of_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(messages))
     return sum(isinstance(message, AIMessage) for message in of_turn)
@@ -160,6 +173,11 @@ def _prepared(request: _Request, model: BaseChatModel) -> _Request:
     if _context_of(request).confirmed:
         request = request.override(system_message=SystemMessage(f"{request.system_prompt or ''}\n{CONFIRMED}\n"))
     return request
+
+
+def _send(handler: Callable[[_Request], object], request: _Request) -> Any:  # noqa: ANN401 - a response, or its awaitable
+    """Make a request in the form that providers accept. The state keeps the messages as they are."""
+    return handler(request.override(messages=provider_messages(request.messages)))
 
 
 def _summaries(request: _Request) -> LedgerSummaryMiddleware:
