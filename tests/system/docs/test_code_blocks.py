@@ -6,6 +6,7 @@ import re
 import runpy
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,8 @@ SCRIPTS = [block for page in pages() for block in blocks_of(page) if block.kind 
 def _in_an_empty_folder(temporal_local: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for variable, value in settings_for(temporal_local, tmp_path).environment.items():
         monkeypatch.setenv(variable, value)
+    # All scripts have the same default name, and the workers of earlier ones may still run in this process.
+    monkeypatch.setenv("COUNTERMAND_TASK_QUEUE", f"docs-{uuid.uuid4().hex[:8]}")
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.chdir(tmp_path)
 
