@@ -3,7 +3,7 @@
 import json
 import operator
 from datetime import timedelta
-from typing import Annotated, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypedDict, cast
 
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
@@ -46,7 +46,7 @@ class Call(BaseModel):
 @activity.defn
 async def ask(conversation: Conversation) -> AIMessage:
     """Call the model, with the tools of the agent that has the conversation."""
-    agent = desk.nodes[_current_agent(conversation.messages)].bound
+    agent = cast("Any", desk.nodes[_current_agent(conversation.messages)].bound)
     tools = [*agent.nodes["tools"].bound.tools_by_name.values()]
     prompt = SystemMessage(f"{SAGA_RULES}\n{CONFIRMED}\n")
     async with heartbeats():
