@@ -13,6 +13,7 @@ from countermand.agents.packs import BatchRecord as BatchRecord
 from countermand.agents.packs import ChatModel as ChatModel
 from countermand.agents.packs import Pack as Pack
 from countermand.agents.swarm.report import LineReport as LineReport
+from countermand.agents.team.team import Application as Application
 from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.messages import ThreadState as ThreadState
 from countermand.agents.turn.messages import TurnResult as TurnResult

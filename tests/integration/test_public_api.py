@@ -21,7 +21,7 @@ PUBLIC = {
         read_only transaction
     """,
     "countermand.agents": """
-        BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
+        Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
         ServedGraph SharedState ThreadState TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool
         revoke_transaction run_script
     """,

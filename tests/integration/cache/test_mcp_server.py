@@ -58,22 +58,22 @@ async def test_a_cached_context_is_returned_without_asking_the_workflow(mcp: Mcp
     assert await resource(mcp, "sessions/s1/context") == expected
 
 
-async def test_a_context_missing_from_redis_is_read_from_the_workflow_and_cached(
+async def test_a_context_missing_from_redis_is_read_from_the_database_and_cached(
     mcp: Mcp, other_worker: ContextCache
 ) -> None:
     answer = await call(mcp, "get_context", session="s1")
-    assert (answer["source"], answer["version"]) == ("workflow", 3)
+    assert (answer["source"], answer["version"]) == ("database", 3)
     assert await other_worker.get(context(3).ref) == context(3)
     assert (await call(mcp, "get_context", session="s1"))["source"] == "cache"
 
 
-async def test_without_redis_a_context_is_read_from_the_workflow(valkey: RedisServer) -> None:
+async def test_without_redis_a_context_is_read_from_the_database(valkey: RedisServer) -> None:
     async with Connection(valkey.url, PATIENT.model_copy(update={"open_for": 600})) as connection:
         valkey.kill()
         cache, feed = ContextCache(connection), Feed(connection)
         async with Client(create_server(Sessions(), cache, feed)) as mcp:
             answer = await call(mcp, "get_context", session="s1")
-            assert (answer["source"], answer["digest"]) == ("workflow", context(3).digest)
+            assert (answer["source"], answer["digest"]) == ("database", context(3).digest)
             assert await call(mcp, "read_feed", session="s1") == {"available": False, "after": "0", "events": []}
         assert cache.counters() == CacheCounters(misses_unavailable=1, puts_unavailable=1, circuit_open=1)
 

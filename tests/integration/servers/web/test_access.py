@@ -16,10 +16,10 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.runtime.worker import plugin_of
 from countermand.saga import PlannedSaga
 from countermand.saga.model.types import JsonObject
 from countermand.saga.planned import execute_plan
-from countermand.runtime.worker import plugin_of
 from countermand.servers.access.mcp import http_config
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
