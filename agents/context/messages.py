@@ -2,10 +2,10 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import accumulate, takewhile
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar, cast
 
 from langchain_core.messages import (
     AIMessage,
@@ -145,11 +145,25 @@ def _with_valid_calls(messages: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
             case AIMessage(tool_calls=[_, *_] as calls):
                 valid = [_valid_call(call, used_ids) for call in calls]
                 replaced = {old["id"]: new for old, new in zip(calls, valid, strict=True) if new != old}
-                yield message.model_copy(update={"tool_calls": valid}) if replaced else message
+                content = message.content
+                if isinstance(content, list):
+                    content = [_renamed(block, replaced) for block in content]
+                yield message.model_copy(update={"tool_calls": valid, "content": content}) if replaced else message
             case ToolMessage() if call := replaced.get(message.tool_call_id):
                 yield message.model_copy(update={"tool_call_id": call["id"], "name": call["name"]})
             case _:
                 yield message
+
+
+def _renamed(block: object, replaced: Mapping[str | None, ToolCall]) -> object:
+    """Some providers' clients keep a copy of each call among a message's content blocks."""
+    if not isinstance(block, dict):
+        return block
+    fields = cast("dict[str, Any]", block)
+    key = "call_id" if "call_id" in fields else "id"
+    if key not in fields or (call := replaced.get(fields[key])) is None:
+        return fields
+    return fields | {key: call["id"], "name": call["name"]}
 
 
 def _valid_call(call: ToolCall, used_ids: set[str | None]) -> ToolCall:
