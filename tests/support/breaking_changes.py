@@ -50,6 +50,6 @@ BREAKS = {
             "            return\n",
         ),
         command="(send_confirmation)",
-        message="the code issues child workflow residuals/golden-committed (ResidualsWorkflow) instead",
+        message="the code no longer issues it",
     ),
 }
