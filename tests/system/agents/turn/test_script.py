@@ -132,27 +132,23 @@ async def test_an_approval_of_another_script_is_refused(saga_env: DemoEnv, scrip
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_call_that_the_approved_plan_does_not_have_needs_its_own_approval(
+async def test_an_unplanned_call_that_needs_an_approval_fails_its_script(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(run_script(PLACE + UNPLANNED_MAIL), BYE)
-    turn = await saga_env.start_turn(TEXT, model=model, graph=ASKS)
-    (request,) = await wait_for_approvals(turn)
 
-    await decide_approval(saga_env.client, request.id, granted=False, by="grace", reason="not asked for")
-    result = await turn.result()
+    result = await (await saga_env.start_turn(TEXT, model=model, graph=ASKS)).result()
 
-    assert request.tool == "send_confirmation"
     assert "everything that it did was undone: line 12: RuntimeError" in result.messages[1].text
-    assert "the approval was refused: not asked for" in result.messages[1].text
+    assert "it needs an approval of its own" in result.messages[1].text
     assert await saga_env.world.active_effects() == []
 
 
-async def test_another_worker_continues_a_script_at_the_same_call(
+async def test_another_worker_runs_a_script_that_waited_for_its_approval(
     temporal_local: Client, world: WorldUnderTest, script: Callable[..., str]
 ) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    model = script(run_script(PLACE + UNPLANNED_MAIL), BYE)
+    model = script(run_script(PLACE + MAIL), BYE)
     order = TurnInput(text=TEXT, model=model, graph=SagaEnv(temporal_local, queue).serve(ASKS), confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
@@ -163,7 +159,8 @@ async def test_another_worker_continues_a_script_at_the_same_call(
         result = await turn.result()
 
     assert result.saga.state is SagaState.COMMITTED
-    assert await world.operations() == [*before, "mail.send"]
+    assert before == []
+    assert sorted(effect.kind for effect in await world.active_effects()) == KINDS
 
 
 async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEnv, script: Callable[..., str]) -> None:
