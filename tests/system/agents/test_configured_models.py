@@ -54,7 +54,7 @@ async def test_a_fallback_continues_without_the_other_models_reasoning(
 ) -> None:
     server.failing, callback = "anthropic", UsageMetadataCallbackHandler()
     caching = model_of("anthropic", server, model_kwargs={"cache_control": {"type": "ephemeral"}})
-    model = caching.with_fallbacks([model_of("openai", server, callbacks=[callback])])
+    model = caching.with_fallbacks([model_of("openai", server)]).with_config(callbacks=[callback])
     async with chat_with(temporal_local, model) as talk:
         turn = await talk.say("Start over")
 
