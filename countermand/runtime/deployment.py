@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
 
-_LONG_LIVED = frozenset({"ChatSession", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow"})
+_LONG_LIVED = frozenset({"ChatSession", "SessionTurn", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow"})
 """Workflows that outlive a build, and so move to the current one with their next task."""
 
 

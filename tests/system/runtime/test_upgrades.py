@@ -91,8 +91,6 @@ async def test_a_conversation_continues_on_the_new_version(temporal_local: Clien
         async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="1"):
             await until(lambda: activated(temporal_local, queue, "1"))
             quoted = await talk.say("a small environment in eu-west for ada@example.com at ada.example.dev")
-            # The turn is pinned to its build, and saves the conversation after its answer.
-            await temporal_local.get_workflow_handle(f"{quoted.session}/m1").result()
         async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="2"):
             await until(lambda: activated(temporal_local, queue, "2"))
             placed = await talk.say("yes")
