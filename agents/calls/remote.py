@@ -25,7 +25,6 @@ from countermand.saga.driven.messages import (
     Decision,
     Ended,
     EndRequest,
-    ModelDecision,
     ModelRequest,
     OpenTransaction,
     Pause,
@@ -89,7 +88,7 @@ class Decisions:
         self._unsent: dict[str, _Unsent] = {}
         self._pricing = asyncio.Lock()
 
-    def add(self, decision: ModelDecision, usage: JsonObject | None, model: str) -> None:
+    def add(self, decision: Decision, usage: JsonObject | None, model: str) -> None:
         """Keep a decision, from any thread. Its usage is priced only if it is sent, by ``provider:model``."""
         self._unsent[decision.id] = decision, usage, model
 
@@ -278,7 +277,7 @@ class RemoteSaga:
             return Progress(ended=await self._terminated())
 
     async def end(
-        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
+        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()
     ) -> Ended | None:
         """Commit the saga, or roll it back if there is a ``cause``.
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, Protocol, Self
 
 import yaml
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.graph import END, START, StateGraph
-from langgraph.types import Checkpointer
 from pydantic import Field, JsonValue, model_validator
 
 from countermand._files import dotted, reading_file
@@ -80,7 +80,11 @@ class Team(Frozen):
             return cls.model_validate(_with_policy(yaml.safe_load(Path(path).read_text("utf-8"))))
 
     def build(
-        self, sagas: Application, model: str | ChatModel | None = None, *, checkpointer: Checkpointer = None
+        self,
+        sagas: Application,
+        model: str | ChatModel | None = None,
+        *,
+        checkpointer: BaseCheckpointSaver[Any] | None = None,
     ) -> ChatGraph:
         """Build the team's graph, and wrap it with the team's policy.
 

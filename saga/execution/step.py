@@ -378,7 +378,7 @@ class Step:
         self.check = Check(no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix)
         self.compensation = Compensation.PENDING
 
-    def adopt(self, *, queue: str, request: str) -> None:
+    def adopt(self, *, queue: str | None, request: str) -> None:
         """Move an orphaned step to another process, which repeats the call if that is safe."""
         self.call, self.orphaned = self.call.model_copy(update={"queue": queue, "request": request}), False
         if self.attempts is not None and self.tool.repeatable:

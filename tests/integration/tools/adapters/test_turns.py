@@ -122,7 +122,8 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
 async def test_invalid_arguments_are_reported_to_the_model_which_may_correct_them(
     desk: DemoEnv, script: Script, name: str, args: JsonObject, reason: str
 ) -> None:
-    corrected: JsonObject = {"f_charge": {"amount": 6}, "f_either": {"card": "x"}}.get(name, {"name": "a"})
+    valid: dict[str, JsonObject] = {"f_charge": {"amount": 6}, "f_either": {"card": "x"}}
+    corrected = valid.get(name, {"name": "a"})
     result = await play(desk, script(CHARGE, calls((name, args)), calls((name, corrected)), BYE))
 
     assert reason in errors(result)[0]

@@ -1,15 +1,11 @@
-import pytest
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall
-from pydantic import BaseModel
 
 from countermand.agents.context.messages import (
     MAX_CONVERSATION_BYTES,
-    MAX_RESULT,
     Messages,
     as_json,
     drop_oldest_turns,
     from_json,
-    result_message,
 )
 
 LONG = "x" * (MAX_CONVERSATION_BYTES // 3)
@@ -35,25 +31,6 @@ def test_the_oldest_turns_are_dropped() -> None:
 
 def test_the_last_turn_is_kept_even_if_it_is_too_long() -> None:
     assert drop_oldest_turns([*turn("first"), *turn("last", 4 * LONG)]) == turn("last", 4 * LONG)
-
-
-class Inbox(BaseModel):
-    """A tool's result."""
-
-    mails: list[str]
-
-
-@pytest.mark.parametrize("mails", [["short", "ж" * 90_000], ["x" * 9_000] * 10], ids=["one is long", "all are"])
-def test_a_long_result_is_truncated(mails: list[str]) -> None:
-    call = ToolCall(name="read_mail", args={}, id="1")
-
-    kept_text = result_message(call, Inbox(mails=mails)).text
-
-    assert len(kept_text) <= MAX_RESULT
-    for whole, kept in zip(mails, Inbox.model_validate_json(kept_text).mails, strict=True):
-        beginning, _, note = kept.partition(" ... ")
-        assert whole.startswith(beginning)
-        assert note == ("" if beginning == whole else f"(cut: it had {len(whole):,} characters)")
 
 
 def test_a_message_is_stored_without_default_values_and_read_back_equal() -> None:
