@@ -1,3 +1,5 @@
+# LangGraph's graphs are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Every way to make calls, behind one signature. A new entry point joins ``EntryPoints.NAMES``."""
 
 import asyncio
@@ -8,10 +10,12 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import ClassVar
 
+from langchain.agents import create_agent
 from temporalio import workflow
 from temporalio.client import Client
 
 from countermand import (
+    Countermand,
     Frozen,
     Plan,
     PlannedStep,
@@ -22,6 +26,7 @@ from countermand import (
     ToolRefused,
     transaction,
 )
+from countermand.agents import TurnContext, TurnMiddleware, plan_script_tool
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.models.scripted import ScriptStep
@@ -40,7 +45,7 @@ from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
 from tests.support.models.chat_orders import BYE, calls
-from tests.support.models.desks import one_agent
+from tests.support.own_graphs import says
 from tests.support.providers.bank import BANK
 
 Groups = list[list[tuple[str, JsonObject]]]
@@ -139,7 +144,9 @@ class EntryPoints:
         await driven.end(EndRequest(commit=True))
 
     def _serve(self, job: Job) -> ServedGraph:
-        graph = one_agent(*BANK, "run_plan_script", policy=job.policy, of=BANK)
+        tools = [*BANK.declared, plan_script_tool(*BANK.declared)]
+        agent = create_agent(says(), tools, middleware=[TurnMiddleware()], context_schema=TurnContext, name="teller")
+        graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, on_refusal="continue")
         return SagaEnv(self.client, self.queue).serve(graph)
 
     def _open(self, job: Job) -> DrivenTransaction:

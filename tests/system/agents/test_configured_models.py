@@ -53,8 +53,8 @@ async def test_a_fallback_continues_without_the_other_models_reasoning(
     temporal_local: Client, server: SigningProviders
 ) -> None:
     server.failing, callback = "anthropic", UsageMetadataCallbackHandler()
-    caching = model_of("anthropic", server, model_kwargs={"cache_control": {"type": "ephemeral"}})
-    model = caching.with_fallbacks([model_of("openai", server)]).with_config(callbacks=[callback])
+    caching = model_of("anthropic", server, model_kwargs={"cache_control": {"type": "ephemeral"}}, callbacks=[callback])
+    model = caching.with_fallbacks([model_of("openai", server)])
     async with chat_with(temporal_local, model) as talk:
         turn = await talk.say("Start over")
 
@@ -67,7 +67,7 @@ async def test_a_fallback_continues_without_the_other_models_reasoning(
     _, answer, result = json.loads(server.requests[1][1])["messages"]
     assert [block.get("id") for block in answer["content"]] == [None, result["content"][0]["tool_use_id"]]
     assert [usage["output_tokens"] for usage in callback.usage_metadata.values()] == [10]
-    (usage,) = turn.usage.values()
+    usage, _of_the_fallback = turn.usage.values()
     # Per million: 100 tokens at 1 USD, 1,000 cached ones at 0.10, and 10 of output at 5.
     assert (usage.cached_tokens, usage.cost) == (1_000, ModelCost(amount=Decimal("0.00025"), currency="usd"))
 
