@@ -184,7 +184,7 @@ class Siblings:
                 return []
             missing = [other for other in awaited if other.status is Status.EXPECTED]
         for other in missing:
-            if call.names(other) and not other.was_made:
+            if call.needs(other) and not other.was_made:
                 raise PolicyRefused("after", f"not run, since it has to follow {other.name}: call that first")
         return missing
 

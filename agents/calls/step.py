@@ -55,7 +55,7 @@ from countermand.saga.model.types import Effect, JsonObject, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
-from countermand.saga.policy.ownership import returned_kinds
+from countermand.saga.policy.ownership import checked_ids, returned_kinds
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.results import ExternalResult, as_plain
@@ -604,4 +604,9 @@ def agent_in(metadata: Mapping[str, object]) -> str | None:
 
 def script_tools_of(definition: Definition) -> tuple[DescribedTool, ...]:
     """The tools that a script may call, with what the saga needs to plan it."""
-    return tuple(describe(each.tool, each.results.schema()) for each in definition.script_tools)
+    tools = [each.tool for each in definition.script_tools]
+    # A description has no types of results, which say what kinds of ids come from tools.
+    return tuple(
+        describe(each.tool.with_argument_ids(checked_ids(each.tool, tools)), each.results.schema())
+        for each in definition.script_tools
+    )

@@ -13,6 +13,7 @@ from typing import Self
 from temporalio.client import (
     Client,
     WithStartWorkflowOperation,
+    WorkflowExecutionStatus,
     WorkflowFailureError,
     WorkflowUpdateFailedError,
 )
@@ -28,6 +29,7 @@ from countermand.agents.context.attachments import (
 from countermand.agents.context.messages import Withdrawn, WithdrawnEffect, cut_text
 from countermand.agents.context.store import TEXT
 from countermand.agents.conversation.state import MAX_INLINE, Edit, Say, SessionInput, StoredText, TurnState, TurnTicket
+from countermand.agents.conversation.turns import turn_id_of
 from countermand.agents.conversation.workflow import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
 from countermand.agents.turn.messages import TOOL_MISSING, TurnInput, TurnResult
 from countermand.agents.turn.served import ServedGraph
@@ -182,6 +184,21 @@ class Chat:
         began = await read_session(self.client, self.session)
         if began is not None and _authority(began) != _authority(self):
             raise SessionClosed(f"conversation {name!r} began with other tools, rules or models: start a new one")
+
+    async def first_unfinished_turn(self) -> int | None:
+        """Return the number of the turn that is being answered; None if there is none. This needs no worker."""
+        session = await if_found(self.client.get_workflow_handle(self.session).describe())
+        for child in session.raw_description.pending_children if session else ():
+            turn = int(child.workflow_id.removeprefix(f"{self.session}/m"))
+            saga = await if_found(self.client.get_workflow_handle(turn_id_of(self.session, turn)).describe())
+            if saga is None or saga.status is WorkflowExecutionStatus.RUNNING:
+                return turn
+        return None
+
+    async def tickets_from(self, turn: int) -> list[TurnTicket]:
+        """Return the tickets of a turn and of all later ones."""
+        status = await self.client.get_workflow_handle(self.session).query(ChatSession.status)
+        return [ticket for ticket in status.turns if ticket.turn >= turn]
 
     async def attach(self, name: str, content: bytes) -> Attachment:
         """Store an image or another file for ``Say(attachments=...)``; the extension of ``name`` gives its type.

@@ -233,7 +233,9 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _place_call(self, execution: _Execution, name: str, call_id: str | None, run_id: UUID) -> None:
         """Give a call its place among the other calls of its message, if there are any."""
-        asked, answers = _last_calls(execution.task.messages, execution.graph.last_answer)
+        # An agent's task gets only its own call, and the last node with a state got that before the model answered.
+        messages = current_messages() or execution.task.messages
+        asked, answers = _last_calls(messages, execution.graph.last_answer)
         if len(asked) <= 1:
             return
         position = execution.task.position

@@ -103,7 +103,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             # Loading a provider's client takes seconds, and other runs share this event loop.
             model = await asyncio.to_thread(self._model_named, name) if name else request.model
             request = _prepared(request, model)
-            ask: Any = partial(self._retries.awrap_model_call, handler=partial(_send, handler))
+            ask: Any = partial(self._retries.awrap_model_call, handler=partial(_asend, handler))
             return await _summaries(request).awrap_model_call(request, ask)
 
     @contextmanager
@@ -175,9 +175,22 @@ def _prepared(request: _Request, model: BaseChatModel) -> _Request:
     return request
 
 
-def _send(handler: Callable[[_Request], object], request: _Request) -> Any:  # noqa: ANN401 - a response, or its awaitable
-    """Make a request in the form that providers accept. The state keeps the messages as they are."""
-    return handler(request.override(messages=provider_messages(request.messages)))
+def _send(handler: Callable[[_Request], _Response], request: _Request) -> _Response:
+    """Make a request in the form that providers accept, and once more if its answer breaks off."""
+    accepted = request.override(messages=provider_messages(request.messages))
+    response = handler(accepted)
+    return handler(accepted) if _broke_off(response) else response
+
+
+async def _asend(handler: Callable[[_Request], Awaitable[_Response]], request: _Request) -> _Response:
+    accepted = request.override(messages=provider_messages(request.messages))
+    response = await handler(accepted)
+    return await handler(accepted) if _broke_off(response) else response
+
+
+def _broke_off(response: _Response) -> bool:
+    answer = response.result[0]
+    return isinstance(answer, AIMessage) and finish_of(answer, reason_expected=False) is Finish.BROKEN_OFF
 
 
 def _summaries(request: _Request) -> LedgerSummaryMiddleware:

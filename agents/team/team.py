@@ -11,6 +11,7 @@ import yaml
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.graph import END, START, StateGraph
 from pydantic import Field, JsonValue, model_validator
+from typing_extensions import override
 
 from countermand._files import dotted, reading_file
 from countermand.agents.graphs.handoffs import HANDOFFS, SharedState, handoff, next_agent
@@ -38,6 +39,19 @@ class Application(Protocol):
     def wrap(self) -> Callable[..., Any]:
         """Makes each run of a graph a saga."""
         ...
+
+
+class _UniqueKeys(yaml.SafeLoader):
+    """Rejects a repeated key, as the YAML standard does. PyYAML would drop its first value, which may be a rule."""
+
+    @override
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        keys: list[object] = []
+        for key, _ in node.value:
+            if key.value in keys:
+                raise yaml.MarkedYAMLError(problem_mark=key.start_mark)
+            keys.append(key.value)
+        return super().construct_mapping(node, deep)
 
 
 class Team(Frozen):
@@ -77,7 +91,7 @@ class Team(Frozen):
         if not Path(path).is_file():
             raise TeamInvalid(f"team {path}: there is no such file")
         with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
-            return cls.model_validate(_with_policy(yaml.safe_load(Path(path).read_text("utf-8"))))
+            return cls.model_validate(_with_policy(_UniqueKeys(Path(path).read_text("utf-8")).get_single_data()))
 
     def build(
         self,

@@ -85,6 +85,9 @@ class RecordedProviders(ToolInterceptor):
 
     def _recorded_undo(self, undo: UndoInput) -> UndoOutput:
         then = self._player.step_of(undo.tool, undo.args, undo.call.step_no)
+        tool = self._sagas.activities.tool_for(undo.call.saga_id, undo.tool)
+        if undo.result is None and tool and not (tool.undoes_without_result(undo.call) or tool.probe):
+            raise failure("the call has no result, and neither a key nor a probe identifies its effect", REFUSED)
         # Only the provider could say whether an undo finds a call of which nobody knows the outcome.
         is_unknown = then.undo == "none" and undo.result is None and then.outcome is not Outcome.DONE
         if then.undo == "failed" or is_unknown:

@@ -10,14 +10,28 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import wrap_tool_call
+from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, Execution, Policy, SagaRolledBack, compensable, irreversible
-from tests.support.own_graphs import GO, THREAD, Scripted
+from countermand import (
+    Countermand,
+    Execution,
+    Policy,
+    SagaRolledBack,
+    ToolRefused,
+    compensable,
+    irreversible,
+    read_only,
+)
+from tests.support.own_graphs import GO, THREAD, Scripted, chain
+
+
+@read_only
+def look() -> None:
+    """Read the order."""
 
 
 class Shop:
@@ -56,7 +70,8 @@ class Shop:
         self.events.append(f"{tool} ends")
 
     def agent(self, calls: Sequence[str], **options: Any) -> Any:
-        return create_agent(Scripted(script=[" ".join(calls)]), self.tools, **options)
+        """An agent that makes these calls in its second message, since a first one is the simplest case."""
+        return create_agent(Scripted(script=["look:", " ".join(calls)]), [look, *self.tools], **options)
 
 
 async def run(agent: Any, style: str) -> None:
@@ -116,6 +131,39 @@ async def test_a_call_waits_for_the_approval_of_one_that_it_needs(
 
     assert shop.held == held
     assert shop.events == (["pay begins", "pay ends", "ship begins", "ship ends"] if held else [])
+
+
+@pytest.mark.parametrize("follower", ["ship", "announce"])
+def test_a_call_is_not_made_if_a_reviewer_has_rejected_one_that_it_needs(sagas: Countermand, follower: str) -> None:
+    shop = Shop()
+    review = HumanInTheLoopMiddleware({"pay": True})
+    agent = sagas.wrap(shop.agent(["pay:a", f"{follower}:b"], middleware=[review], checkpointer=InMemorySaver()))
+
+    agent.invoke(GO, THREAD)
+    with suppress(SagaRolledBack):
+        agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+
+    assert shop.events == []
+
+
+@pytest.mark.parametrize("follower", ["ship", "announce"])
+def test_a_node_that_makes_one_call_after_the_other_can_not_make_them_in_the_wrong_order(
+    sagas: Countermand, follower: str
+) -> None:
+    shop = Shop()
+    tools = {tool.name: tool for tool in shop.tools}
+
+    def ask(state: Any) -> Any:
+        return {"messages": Scripted(script=[f"{follower}:b pay:a"]).invoke(state["messages"])}
+
+    def act(state: Any) -> Any:
+        return {"messages": [tools[call["name"]].invoke(call) for call in state["messages"][-1].tool_calls]}
+
+    with suppress(SagaRolledBack, ToolRefused):
+        sagas.wrap(chain(ask, act)).invoke(GO)
+
+    assert f"{follower} begins" not in shop.events
+    assert shop.held == set()
 
 
 async def test_a_call_is_not_made_if_a_middleware_has_blocked_one_that_it_needs(sagas: Countermand) -> None:

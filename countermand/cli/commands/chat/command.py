@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 import uuid
 from contextlib import AsyncExitStack
 from typing import Annotated
@@ -61,7 +62,6 @@ def chat(
     responder = choose_responder(graph, team)
     # An existing session keeps its model: the default is only needed for a new one.
     chosen = responder.choose_model(model) if model or session is None else None
-    responder.start()
     options = f" --graph {graph}" if graph else ""
     options += f" --team {team}" if team else ""
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
@@ -69,9 +69,17 @@ def chat(
         stack = AsyncExitStack()
         try:
             talk, simulator = run_in(runner, _connect(stack, responder, session=name, model=chosen))
+            # Before the graph is served, or such a turn might end unseen. Workers finish those of a pack's graph.
+            unfinished = run_in(runner, talk.first_unfinished_turn()) if responder.graph.task_queue else None
+            responder.start()
             terminal = Terminal(
                 runner, talk, simulator, settings=responder.settings, yes=yes, as_json=json_output, dry_run=dry_run
             )
+            if unfinished is not None:
+                terminal.finish_from(unfinished)
+                if message or not sys.stdin.isatty():
+                    # It may be the very message that was just answered.
+                    raise CommandError("nothing was sent: if the answer above does not cover it, repeat the command")
             for file in attach:
                 terminal.attach(file)
             return terminal.say_all(message) if message else terminal.converse(options)

@@ -100,6 +100,12 @@ class Terminal:
         """Store a file, to be sent with the next message."""
         self._attachments += (run_in(self._runner, self._talk.attach(file.name, file.read_bytes())),)
 
+    def finish_from(self, turn: int) -> None:
+        """Show the turns that an earlier command has left, up to their ends."""
+        self._console.print(f"An earlier command has left turn {turn} unfinished. It continues now.", style="yellow")
+        for ticket in run_in(self._runner, self._talk.tickets_from(turn)):
+            self._show(self._run_turn(ticket))
+
     def say_all(self, messages: Iterable[str]) -> int:
         """Send the messages one after another until Ctrl-C; returns the exit code of the worst turn."""
         codes: list[int] = []
@@ -188,6 +194,10 @@ class Terminal:
             return self._fail(str(error))
         except RPCError as error:
             return self._fail(f"Temporal: {error.message}")
+        return self._show(result)
+
+    def _show(self, result: TurnResult) -> int:
+        """Print a turn's result, and return its exit code."""
         if self._as_json:
             fields = result.model_dump(mode="json", exclude={"messages", "session_state", "no_effect"})
             text = NOTHING_DONE if result.plan else result.text
@@ -203,7 +213,7 @@ class Terminal:
         self._open = result.saga.id if result.open_until else None
         return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
 
-    def _run_turn(self, say: Say) -> TurnResult:
+    def _run_turn(self, say: Say | TurnTicket) -> TurnResult:
         self._ticket = None
         result = run_in(self._runner, self._answer(say))
         while isinstance(result, ApprovalRequest):
@@ -234,7 +244,7 @@ class Terminal:
         self._console.print(f"error: {one_line(message)}", style="red", soft_wrap=True)
         return ERROR
 
-    async def _answer(self, say: Say) -> TurnResult | ApprovalRequest:
+    async def _answer(self, say: Say | TurnTicket) -> TurnResult | ApprovalRequest:
         """The turn's result, or a call that needs the user's approval; call it again to resume the same turn."""
         self._stopped = False
         # Ctrl-C never interrupts the sending of a message: its turn is started, then stopped.
@@ -271,7 +281,9 @@ class Terminal:
         await self._talk.cancel(ticket, "the user stopped it")
         return ticket
 
-    async def _say(self, say: Say) -> TurnTicket:
+    async def _say(self, say: Say | TurnTicket) -> TurnTicket:
+        if isinstance(say, TurnTicket):
+            return say
         hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
         # After an approval it is not sent again: a turn that was rolled back meanwhile would run a second time.
         self._ticket = self._ticket or await with_hint(self._console, hint, self._talk.say(say))

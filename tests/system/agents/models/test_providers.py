@@ -97,7 +97,7 @@ async def test_temporary_errors_are_retried_but_not_by_the_client(saga_env: Demo
 
 
 @pytest.mark.parametrize("kind", PATHS)
-async def test_a_broken_stream_is_discarded_and_requested_again_without_streaming(
+async def test_a_broken_stream_is_discarded_and_requested_again(
     saga_env: DemoEnv, provider: Provider, kind: str
 ) -> None:
     provider.truncated_streams = 1
@@ -107,8 +107,6 @@ async def test_a_broken_stream_is_discarded_and_requested_again_without_streamin
     assert result.saga.state is SagaState.COMMITTED
     assert [step.tool for step in result.saga.steps] == ["quote_order"]
     assert len(provider.requests) == result.usage[model].requests
-    # Ollama's client always streams.
-    assert [one.endswith(" stream") for one in provider.requests[:3]] == [True, kind == "ollama", True]
 
 
 @pytest.mark.parametrize("kind", PATHS)

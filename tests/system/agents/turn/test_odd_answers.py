@@ -183,11 +183,11 @@ async def test_the_calls_of_a_truncated_answer_are_not_run(saga_env: DemoEnv, sc
         raw_calls=(RawCall(tool="pay_out", args='{"account": 7, "amo'),),
         finish=finish,
     )
-    result = await saga_env.chat(model=script(cut, pay(), BYE), graph=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(cut, pay(), pay(), BYE), graph=CLERK).say("Pay")
 
     assert len(refusals(result)) == 2
     assert "may be incomplete" in refusals(result)[0]
-    assert list(PAYMENTS.values()) == [100]
+    assert list(PAYMENTS.values()) == [100, 100]
 
 
 def _raw(name: str, args: str, id_: str | None, finish: str | None) -> ScriptStep:

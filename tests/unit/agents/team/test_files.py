@@ -45,6 +45,7 @@ def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
         ("{count: 2}", "{count: -2}", "agents.1.limits.authorize_payment.count: Input should be greater than"),
         ("limits: {day", "limits: {agents: {front: {quote_order: {count: 1}}}, day", "give each agent of a team its"),
         ("approvals:", "parallel: true\napprovals:", "parallel: Extra inputs are not permitted"),
+        ("approvals:", "approvals: {quote_order: always}\napprovals:", "not valid YAML, in line 6, column 1"),
         ("instructions: Talk.", "instruction: Talk.", "agents.0.instructions: Field required"),
     ],
 )
