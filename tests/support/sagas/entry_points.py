@@ -44,6 +44,7 @@ from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
+from countermand.tools.langchain.declaring import declare_typed
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import says
 from tests.support.providers.bank import BANK
@@ -144,7 +145,8 @@ class EntryPoints:
         await driven.end(EndRequest(commit=True))
 
     def _serve(self, job: Job) -> ServedGraph:
-        tools = [*BANK.declared, plan_script_tool(*BANK.declared)]
+        declared = [declare_typed(tool) for tool in BANK.values()]
+        tools = [*declared, plan_script_tool(*declared)]
         agent = create_agent(says(), tools, middleware=[TurnMiddleware()], context_schema=TurnContext, name="teller")
         graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, on_refusal="continue")
         return SagaEnv(self.client, self.queue).serve(graph)

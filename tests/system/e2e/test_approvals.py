@@ -1,6 +1,7 @@
 """Approvals and teams as users see them: at the prompt, from another terminal, and as JSON."""
 
 import json
+import uuid
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,23 @@ async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_p
     assert "granted by grace" in late.out
     assert waiting_call["approval"]["id"] == request.id
     assert [one["rule"] for one in turn["verdicts"] if one["verdict"] == "needs_approval"] == ["approval.always"]
+    assert kinds(await embedded_world.state()) == sorted(EFFECTS)
+
+
+async def test_repeating_a_killed_command_finishes_its_order_and_places_no_second_one(
+    commands: Commands, embedded_world: WorldUnderTest, asking: str
+) -> None:
+    command = ("chat", "--team", asking, "--session", f"killed-{uuid.uuid4().hex[:8]}", "--yes", "-m", ORDER)
+    killed = await commands.start(*command)
+    await until(lambda: waiting(commands))
+    killed.kill()
+    await killed.communicate()
+    (request,) = await waiting(commands)
+    await commands.run("approvals", "grant", request.id)
+
+    repeated = await commands.run(*command)
+
+    assert (repeated.code, "Placed" in repeated.out, "nothing was sent" in repeated.err) == (1, True, True)
     assert kinds(await embedded_world.state()) == sorted(EFFECTS)
 
 

@@ -142,11 +142,14 @@ async def test_a_silent_provider_times_out_and_is_retried(
     # A client's first request loads modules, which on a busy machine takes longer than the timeout.
     await (await saga_env.start_turn("hello", model=model_at(kind, provider))).result()
     provider.requests.clear()
-    monkeypatch.setenv(TIMEOUT, "2")
+    monkeypatch.setenv(TIMEOUT, "1")
     provider.may_finish.clear()
-    result = await (await saga_env.start_turn(TEXT, model=model_at(kind, provider))).result()
+    # A graph keeps its clients, with the timeout that they were created with.
+    graph = one_agent("quote_order")
+    result = await (await saga_env.start_turn(TEXT, model=model_at(kind, provider), graph=graph)).result()
 
-    assert len(provider.requests) == 3
+    # Ollama's client repeats no request itself.
+    assert len(provider.requests) == (2 if kind == "ollama" else 6)
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.MODEL
     assert await saga_env.world.ledger() == []
@@ -157,7 +160,7 @@ async def test_an_answer_that_keeps_arriving_may_take_longer_than_the_timeout(
 ) -> None:
     monkeypatch.setenv(TIMEOUT, "60" if full else "4")
     provider.stream_seconds = 180 if full else 5
-    result = await (await saga_env.start_turn("hello", model=model_at("openai", provider))).result()
+    result = await (await saga_env.start_turn("hello", model=model_at("openai", provider), graph=one_agent())).result()
 
     assert (result.saga.state, len(provider.requests)) == (SagaState.COMMITTED, 1)
 
