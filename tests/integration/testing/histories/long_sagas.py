@@ -24,8 +24,8 @@ from countermand import (
 from countermand.operations import Completion, complete
 from countermand.runtime.client import options_of
 from countermand.saga import PlannedSaga
+from countermand.saga.history.requests import if_found
 from countermand.saga.locks.service import shard_of
-from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
@@ -93,7 +93,9 @@ async def locks(sagas: Countermand, name: str) -> list[str]:
     client = await sagas.client()
 
     async def waits() -> object:
-        return (report := await read_report(client, name)) and report.lock_waits
+        # Not by a query: during a local activity, that splits a workflow task, whose time then differs in a replay.
+        history = await if_found(client.get_workflow_handle(name).fetch_history())
+        return history and any(event.HasField("timer_started_event_attributes") for event in history.events)
 
     async with sagas.transaction() as holder:
         await take_seat.ainvoke({"what": "1A"})
