@@ -33,6 +33,8 @@ async def find_gaps(run: WatchedRun, real: RealTools) -> list[str]:
         gaps.append(f"something besides the steps has an effect: {changes}")
     if run.injector.doubled:
         gaps.append(f"a repeated request has its effect twice: {'; '.join(run.injector.doubled)}")
+    if run.injector.writes and not any(real.includes(write.tool.name) for write in run.injector.writes):
+        gaps.append(f"the state tests no undo, since none of {_names(run.injector.writes)} is real: name one")
     # After a fault, a call may rightly change nothing, as when it arrives after its undo.
     if run.injector.point.fault is Fault.NONE and (unseen := _names(_unseen(run, real))):
         gaps.append(f"the state does not show the effect of {unseen}, so no undo is verified: add it to the state")
