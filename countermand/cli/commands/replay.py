@@ -10,7 +10,8 @@ from cyclopts import App, Parameter
 
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.packs import load_tools
-from countermand.cli.options.graphs import GraphChoice, choose_application, default_graph
+from countermand.application.client import Countermand
+from countermand.cli.options.graphs import GraphChoice, application_of_settings, choose_application, default_graph
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported_function, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -60,7 +61,9 @@ async def record(
     chosen = _graph_named(graph)
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
-    bundle = await _bundle_of(saga_id, chosen)
+    # A pack's graph has run on the workers of the settings, whichever application has wrapped it.
+    sagas = choose_application(chosen).sagas if graph or default_graph() else application_of_settings()
+    bundle = await _bundle_of(sagas, saga_id, chosen)
     await asyncio.to_thread(bundle.save, file)
     if test:
         await asyncio.to_thread(test.write_text, source_of_test(bundle, file), "utf-8")
@@ -83,8 +86,7 @@ def _new_test(output: Path | None, saga_id: str) -> Path:
     return test
 
 
-async def _bundle_of(saga_id: str, graph: str) -> Bundle:
-    sagas, _, _ = choose_application(graph)
+async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
     async with temporal_client(sagas.settings, sagas.tools) as client:
         # An unknown id has a better error than a saga that is not recorded.
         await read_saga(client, saga_id)
