@@ -13,7 +13,9 @@ from langgraph.checkpoint.memory import InMemorySaver
 from countermand import Countermand, CountermandError, Limit, Limits, Policy, SagaRolledBack, Team
 from countermand.agents.context.messages import Notice, is_notice
 from countermand.saga import CauseKind
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Scripted
+
+pytestmark = pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not show the name of an agent")
 
 TEAM = """\
 agents:
