@@ -40,6 +40,9 @@ async def test_another_process_finishes_a_killed_turn_and_continues_the_chat(
     killed = await commands.run(*chat, "--graph", "app:agent", "-m", "flight", "-m", "hotel crash")
     assert (killed.code, booked(tmp_path)) == (-signal.SIGKILL, ["flight", "hotel"])
 
+    repeated = await commands.run(*chat, "-m", "hotel crash")
+    assert (repeated.code, "nothing was sent" in repeated.err, booked(tmp_path)) == (1, True, ["flight", "hotel"])
+
     async with commands.in_terminal(*chat, "-m", "more") as terminal:
         await terminal.shows("agent asks: What else?")
         await terminal.shows("Answer")
