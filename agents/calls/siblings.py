@@ -7,7 +7,8 @@ LangGraph starts all calls of a message at once. Each of them then waits here fo
     edit(parallel=False), edit, look_up   one after the other, in the order of the message
 
 Nothing announces which calls a graph will really make. A middleware may block one, and a hand-written node makes one
-after the other. So a call waits only for a short time for a sibling that has not begun.
+after the other. So a call waits only for a short time for a sibling that has not begun. If the call needs that
+sibling, it is then refused.
 """
 
 import asyncio

@@ -140,7 +140,8 @@ class _Run:
         self._output = Output()
 
     async def run(self) -> RunOutput:
-        given, store = self._given, self._runner.store
+        given = self._given
+        store = self._runner.store
         head = given.checkpoint
         if head is None:
             await asyncio.sleep(TAKEOVER_DELAY)
@@ -181,7 +182,8 @@ class _Run:
 
     async def _open_thread(self, head: str) -> RunSaver:
         """Give the graph a checkpointer that begins at ``head``, or else where the last turn has ended."""
-        start, cache = self._turn.thread, self._runner.conversations.cache
+        start = self._turn.thread
+        cache = self._runner.conversations.cache
         cached = None
         if cache is not None and start.digest and not head:
             cached = await cache.for_tenant(self._tenant).snapshot(self._thread, start.digest)
@@ -214,7 +216,8 @@ class _Run:
 
     async def _first_input(self, *, has_thread: bool) -> dict[str, Any]:
         """Build a turn's input: the messages that the thread lacks, then the user's."""
-        turn, kept = self._turn, []
+        turn = self._turn
+        kept: list[AnyMessage] = []
         if has_thread and isinstance(self._graph.channels["messages"], LastValue):
             kept = (await self._state()).values.get("messages", [])
         *others, last = provider_messages([*await self._untold(), user_message(turn.text, turn.attachments)])

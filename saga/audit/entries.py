@@ -95,8 +95,8 @@ class DecisionEntry(EntryBase):
 class VerdictEntry(EntryBase):
     """The guard's verdict on a call, before the call becomes a step.
 
-    ``step_no`` is None if the call did not become a step: it was refused, or it acts on the saga itself. ``tool`` is
-    empty if the model called an unknown tool: a made-up name may quote a user.
+    ``step_no`` is None if the call was refused before it became a step. ``tool`` is empty if the model called an
+    unknown tool: a made-up name may quote a user.
     """
 
     kind: Literal["verdict"] = "verdict"

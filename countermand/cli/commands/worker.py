@@ -12,7 +12,6 @@ from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.engine import Role
 from countermand.cli.options.graphs import (
-    Application,
     ApplicationChoice,
     TeamChoice,
     application_of_settings,
@@ -60,7 +59,9 @@ async def worker(
     elif team:
         sagas, served, name = load_team(team)
     else:
-        sagas, served, name = Application(application_of_settings(), None, "")
+        sagas = application_of_settings()
+        served = None
+        name = ""
     known = providers_of([*sagas.tools.values(), *(shared_tools or sagas.tools).values()])
     if unknown := sorted(rates_in(sagas.settings.provider_rates).keys() - set(known)):
         raise CommandError(

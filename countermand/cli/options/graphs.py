@@ -40,7 +40,7 @@ TeamChoice = Annotated[str | None, Parameter(name="--team", help="A YAML file wi
 _PROJECT = "langgraph.json"
 
 
-class Application(NamedTuple):
+class Loaded(NamedTuple):
     """What a command has loaded: an application, the graph that was named, if any, and that graph's name."""
 
     sagas: "Countermand"
@@ -163,12 +163,12 @@ def default_graph() -> str | None:
     return settings.graph or (_PROJECT if Path(_PROJECT).is_file() and not settings.tools else None)
 
 
-def choose_application(name: str) -> Application:
+def choose_application(name: str) -> Loaded:
     """Load the application and graph that a command names. Raises ``CommandError``."""
     from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
 
     try:
-        return Application(*load_application(name))
+        return Loaded(*load_application(name))
     except CountermandError as error:
         raise CommandError(str(error), USAGE) from error
 
@@ -183,16 +183,16 @@ def application_of_settings() -> "Countermand":
     return sagas
 
 
-def _load_graph_of_pack() -> Application:
+def _load_graph_of_pack() -> Loaded:
     from countermand.agents.serving.state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
 
     sagas = application_of_settings()
     if sagas.tools.graph_name is None:
         raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
-    return Application(sagas, as_chat_graph(sagas.tools.load_graph()), sagas.tools.graph_name)
+    return Loaded(sagas, as_chat_graph(sagas.tools.load_graph()), sagas.tools.graph_name)
 
 
-def load_team(file: str) -> Application:
+def load_team(file: str) -> Loaded:
     """Build the graph of a team's file. Its sagas and tools are left to the workers of the settings' task queue.
 
     The graph's name is derived from the team, so that no process answers for another version of the file.
@@ -215,7 +215,7 @@ def load_team(file: str) -> Application:
         graph = team.model_copy(update={"agents": tuple(agents)}).build(sagas)
     except CountermandError as error:
         raise CommandError(f"--team: {error}", USAGE) from error
-    return Application(sagas, graph, f"team-{digest(team.model_dump(mode='json'))[-12:]}")
+    return Loaded(sagas, graph, f"team-{digest(team.model_dump(mode='json'))[-12:]}")
 
 
 def serve_local_undos() -> None:

@@ -113,7 +113,9 @@ async def edit(call: Call, given: Replacement) -> JsonValue:
 
 async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
     chat = await sessions.chat_of(call, given.session)
-    editing, policy, tool = await Editing.read(chat, given.turn, newest), chat.graph.policy, revoke_transaction.name
+    editing = await Editing.read(chat, given.turn, newest)
+    policy = chat.graph.policy
+    tool = revoke_transaction.name
     # Customers may undo only what they could have the agent undo, with no rule in between.
     offered = tool in {*chat.graph.tools} - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
     if editing.revokes and not (offered or Permission.OPERATE in GRANTS[call.user.role]):

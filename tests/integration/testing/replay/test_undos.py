@@ -3,11 +3,13 @@
 from pathlib import Path
 
 import pytest
+from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, CountermandError
 from countermand.testing import replay_bundle
 from tests.integration.testing.replay.agency import Agency, Bug, two_agents
 from tests.integration.testing.replay.recording import recorded, saved
+from tests.support.own_graphs import Desk
 
 
 @pytest.mark.parametrize(("kind", "served"), [("typed", False), ("typed", True), ("plain", True)])
@@ -77,6 +79,28 @@ async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Count
     replay_bundle(graph, path, fault=f"book:{kind}", ending="compensated", real=["book"], state=agency.state)
     assert agency.requests > 2
     assert agency.rows == {}
+
+
+async def test_a_lost_answer_needs_attention_if_only_the_result_identifies_the_effect(sagas: Countermand) -> None:
+    desk = Desk()
+    graph = sagas.wrap(desk.agent("book:flight", checkpointer=InMemorySaver()))
+    path = await recorded(sagas, graph, "A trip")
+
+    replay_bundle(graph, path, fault="book:lost-answer", ending="needs_attention")
+    assert desk.booked == ["flight"]
+
+    # The real tool ends the same way, and its second booking does remain.
+    replay_bundle(graph, path, fault="book:lost-answer", ending="needs_attention", real=["book"])
+    assert desk.booked == ["flight", "flight"]
+
+
+async def test_a_state_verifies_no_undo_if_no_effect_is_real(sagas: Countermand) -> None:
+    agency = Agency()
+    graph = two_agents(sagas, agency.plain_tool())
+    path = await recorded(sagas, graph, "A trip")
+
+    with pytest.raises(AssertionError, match="the state tests no undo, since none of book is real"):
+        replay_bundle(graph, path, real=["transfer_to_hotels"], state=agency.state)
 
 
 async def test_a_bundle_can_not_make_a_tool_run(sagas: Countermand, tmp_path: Path) -> None:
