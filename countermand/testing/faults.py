@@ -203,6 +203,9 @@ class FaultInjector(ToolInterceptor):
             self._stop_model()
         if fault is Fault.REFUSAL:
             await saga.cancel(reason=_INJECTED)
+            # A saga that gets the cancel and the refusal in one workflow task takes the call's outcome for unknown.
+            # Any query is answered only after the saga has handled the cancel.
+            await saga.query("__temporal_workflow_metadata")
             raise failure(_INJECTED, REFUSED)
         if fault is Fault.LATE_REQUEST:
             # For the provider, an undo that is sent early is the same as a call that arrives late.
