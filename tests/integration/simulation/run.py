@@ -6,7 +6,6 @@ from random import Random
 
 from temporalio.api.common.v1 import Payload
 from temporalio.api.history.v1 import HistoryEvent
-from temporalio.bridge.proto.workflow_commands import ScheduleActivity
 from temporalio.client import (
     Client,
     DescribeWorkflowInput,
@@ -22,19 +21,18 @@ from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import Compensation, ResidualStatus, SagaState
-from tests.integration.simulation.activities import RegularActivity
 from tests.integration.simulation.attempts import CONVERTER
-from tests.integration.simulation.clock import VirtualTimeLoop
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
-from tests.integration.simulation.server import Server
 from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS
-from tests.integration.simulation.worker import Workers
+from tests.integration.simulation.worker import UnreliableCluster
 from tests.integration.simulation.workflow import replayed
 from tests.protocol.history import check_history
 from tests.support.sagas.invariants import Judge
 from tests.support.sagas.scripted_saga import Do, Script
+from tests.support.temporal.clock import VirtualTimeLoop
+from tests.support.temporal.workflow_run import Start, WorkflowRun
 
 ENDS_WITHIN = 6 * 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
@@ -111,38 +109,35 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER, interceptors=[_Offline()])
 
     # Not shared between seeds: they remember unfinished attempts by step key, and all seeds use the same keys.
-    activities = activities_of(TOOLS.values())
-
-    def regular(command: ScheduleActivity) -> RegularActivity:
-        return RegularActivity(command, activities, client, faults)
-
-    def start(workflow_id: str, workflow_type: str, arguments: Sequence[Payload]) -> tuple[Server, Workers]:
-        workers = Workers(workflow_id, faults)
-        started = Server(faults, regular, lambda task: workers.run(started, task))
-        started.start(workflow_id, workflow_type, arguments)
-        return started, workers
-
-    server, _ = start(_SAGA, PLANNED_SAGA, CONVERTER.payload_converter.to_payloads([plan]))
+    cluster = UnreliableCluster(activities_of(TOOLS.values()), client, faults)
+    saga = cluster.start(Start(_SAGA, PLANNED_SAGA, CONVERTER.payload_converter.to_payloads([plan])))
+    saga.begin()
     if cancelled_after is not None:
-        asyncio.get_running_loop().call_later(cancelled_after, server.cancel)
+        asyncio.get_running_loop().call_later(cancelled_after, saga.cancel)
     async with asyncio.timeout(ENDS_WITHIN):
-        result = await server.result
-    report = CONVERTER.payload_converter.from_payload(result, SagaReport)
-    if (child := server.child) is not None:
-        report = await _settled(child.workflow_id, *start(child.workflow_id, child.workflow_type, child.input))
+        await saga.closed
+    report = CONVERTER.payload_converter.from_payload(_result_of(saga), SagaReport)
+    for residuals in saga.children.values():
+        report = await _settled(residuals, cluster)
     await asyncio.sleep(ENDS_WITHIN)
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
-    return Judge(report, far_side.state(), TOOLS, unordered=frozenset(far_side.unordered)), server.history.events
+    return Judge(report, far_side.state(), TOOLS, unordered=frozenset(far_side.unordered)), saga.history.events
 
 
-async def _settled(workflow_id: str, server: Server, workers: Workers) -> SagaReport:
-    """The report of a saga's residuals, once they have ended or only wait for an operator."""
-    await asyncio.wait([server.result], timeout=ENDS_WITHIN)
-    workers.stop()
-    if server.result.done():
-        answer = server.result.result()
+def _result_of(closed: WorkflowRun) -> Payload:
+    (result,) = closed.closed.result().workflow_execution_completed_event_attributes.result.payloads
+    return result
+
+
+async def _settled(held: WorkflowRun, cluster: UnreliableCluster) -> SagaReport:
+    """Run the workflow of a saga's residuals, and return its report once they have ended or wait for an operator."""
+    held.begin()
+    await asyncio.wait([held.closed], timeout=ENDS_WITHIN)
+    cluster.stop()
+    if not held.is_open:
+        answer = _result_of(held)
     else:
-        residuals = replayed(workflow_id, server.turns)
+        residuals = replayed(held.start.workflow_id, held.turns)
         answer = residuals.query("countermand.report")
         residuals.evict()
     return CONVERTER.payload_converter.from_payload(answer, ResidualsReport).saga

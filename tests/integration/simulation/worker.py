@@ -1,81 +1,76 @@
-"""Workers that run workflow tasks, and may be lost before they complete one."""
+"""The surroundings of a simulated workflow: workers that may be lost before they complete a task."""
 
 import asyncio
 
-from temporalio.bridge.proto.workflow_activation import ResolveActivity, WorkflowActivation, WorkflowActivationJob
-from temporalio.bridge.proto.workflow_commands import WorkflowCommand
+from temporalio.bridge.proto.workflow_activation import WorkflowActivation
+from temporalio.bridge.proto.workflow_commands import ScheduleActivity
+from temporalio.client import Client
 
-from tests.integration.simulation.activities import CANCELLED, as_activity_error
-from tests.integration.simulation.clock import now
+from tests.integration.simulation.attempts import Activities, UnreliableActivity
 from tests.integration.simulation.faults import Faults
-from tests.integration.simulation.server import Server
-from tests.integration.simulation.tasks import Turn, WorkflowTask
-from tests.integration.simulation.workflow import CachedWorkflow, replayed
+from tests.integration.simulation.workflow import RUN_ID, CachedWorkflow, replayed
+from tests.support.temporal.activations import run_turns
+from tests.support.temporal.history import Turn, WorkflowTask
+from tests.support.temporal.workflow_run import Start, WorkflowRun
 
 
-class Workers:
-    """The workers of a task queue. The one that completed the last workflow task has the workflow in its memory."""
+class UnreliableCluster:
+    """The ``Cluster`` of a saga and its residuals, which run one after the other.
 
-    def __init__(self, saga_id: str, faults: Faults) -> None:
-        self._saga_id = saga_id
+    The worker that has completed the last workflow task has the workflow in its memory.
+    """
+
+    def __init__(self, activities: Activities, client: Client, faults: Faults) -> None:
+        self._activities = activities
+        self._client = client
         self._faults = faults
-        self._cached: CachedWorkflow | None = None
+        self._cached: dict[WorkflowRun, CachedWorkflow] = {}
+
+    def delay(self) -> float:
+        """Seconds that the next message takes."""
+        return self._faults.delay()
+
+    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
+        """Make an activity from a command."""
+        assert not is_local, f"{run.start.workflow_id} has a local activity, whose faults are not simulated"
+        return UnreliableActivity(command, self._activities, self._client, self._faults)
+
+    def start(self, start: Start) -> WorkflowRun:
+        """Create a run. The simulation decides when it begins."""
+        return WorkflowRun(start, RUN_ID, self)
+
+    def find(self, workflow_id: str) -> WorkflowRun | None:
+        """No workflow of the simulation sends a message to another."""
+        raise NotImplementedError(workflow_id)
 
     def stop(self) -> None:
-        """Forget the workflow."""
-        if self._cached is not None:
-            self._cached.evict()
+        """Forget the workflows."""
+        while self._cached:
+            self._cached.popitem()[1].evict()
 
-    async def run(self, server: Server, task: WorkflowTask) -> None:
+    async def work(self, run: WorkflowRun, task: WorkflowTask) -> None:
         """Run a workflow task."""
-        workflow, self._cached = self._cached, None
-        if workflow is None or self._faults.worker_lost():
-            if workflow is not None:
-                workflow.evict()
-            workflow = replayed(self._saga_id, task.earlier)
-        turns, commands = _run_turns(workflow, task)
+        workflow = self._load(run, task)
+
+        async def activate(activation: WorkflowActivation) -> Turn:
+            return workflow.activate(activation)
+
+        turns, commands = await run_turns(activate, task)
         if self._faults.worker_lost():
             if self._faults.killed():
                 workflow.evict()
                 return
             # Its process was suspended. The server gives the task to another worker, and this one continues.
             await asyncio.sleep(self._faults.within(30))
-        if server.complete(task, turns, commands) and not server.result.done():
-            self._cached = workflow
+        if run.complete(task, turns, commands) and run.is_open:
+            self._cached[run] = workflow
         else:
             workflow.evict()
 
-
-def _run_turns(workflow: CachedWorkflow, task: WorkflowTask) -> tuple[list[Turn], list[WorkflowCommand]]:
-    """Deliver news to the workflow until there are no more; returns its turns, and its commands for the server."""
-    turns: list[Turn] = []
-    commands: list[WorkflowCommand] = []
-    news = task.news
-    while True:
-        activation = WorkflowActivation(jobs=news, history_length=task.history_length)
-        activation.timestamp.FromDatetime(now())
-        turns.append(workflow.activate(activation))
-        news = [job for command in turns[-1].commands if (job := _add(commands, command)) is not None]
-        if not news:
-            return turns, commands
-
-
-def _add(commands: list[WorkflowCommand], command: WorkflowCommand) -> WorkflowActivationJob | None:
-    """Add a command, unless it cancels one of the same task: the server gets neither. Returns the resulting news."""
-    match command.WhichOneof("variant"):
-        case "request_cancel_activity" if unsent := _find(
-            commands, "schedule_activity", command.request_cancel_activity.seq
-        ):
-            commands.remove(unsent)
-            call = unsent.schedule_activity
-            cancelled = as_activity_error(CANCELLED, call.activity_id, call.activity_type)
-            return WorkflowActivationJob(resolve_activity=ResolveActivity(seq=call.seq, result=cancelled))
-        case "cancel_timer" if unsent := _find(commands, "start_timer", command.cancel_timer.seq):
-            commands.remove(unsent)
-        case _:
-            commands.append(command)
-    return None
-
-
-def _find(commands: list[WorkflowCommand], kind: str, seq: int) -> WorkflowCommand | None:
-    return next((one for one in commands if one.WhichOneof("variant") == kind and getattr(one, kind).seq == seq), None)
+    def _load(self, run: WorkflowRun, task: WorkflowTask) -> CachedWorkflow:
+        cached = self._cached.pop(run, None)
+        if cached is not None and not self._faults.worker_lost():
+            return cached
+        if cached is not None:
+            cached.evict()
+        return replayed(run.start.workflow_id, task.earlier)

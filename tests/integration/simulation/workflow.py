@@ -12,7 +12,6 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.api.common.v1 import Payload, Payloads
 from temporalio.bridge.proto.workflow_activation import (
-    NotifyHasPatch,
     QueryWorkflow,
     RemoveFromCache,
     WorkflowActivation,
@@ -26,9 +25,11 @@ from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.model.ids import RESIDUALS
 from tests.integration.simulation.attempts import CONVERTER
-from tests.integration.simulation.clock import now
-from tests.integration.simulation.tasks import RUN_ID, Turn
 from tests.integration.simulation.tools import TOOLS
+from tests.support.temporal.clock import now
+from tests.support.temporal.history import Turn
+
+RUN_ID = "run-0123abcd"
 
 
 class CachedWorkflow:
@@ -111,11 +112,6 @@ def replayed(workflow_id: str, turns: Sequence[Turn]) -> CachedWorkflow:
     """The workflow after these turns, rebuilt from its history. It must answer with the same commands again."""
     made = CachedWorkflow(workflow_id)
     for turn in turns:
-        activation = WorkflowActivation()
-        activation.CopyFrom(turn.activation)
-        activation.is_replaying = True
-        for patch in (one.set_patch_marker for one in turn.commands if one.HasField("set_patch_marker")):
-            activation.jobs.add(notify_has_patch=NotifyHasPatch(patch_id=patch.patch_id))
-        again = made.activate(activation).commands
+        again = made.activate(turn.for_replay()).commands
         assert list(again) == list(turn.commands), f"a replay differs:\n{turn.commands}\n---\n{again}"
     return made

@@ -42,5 +42,8 @@ class _NoInput(selectors.SelectSelector):
 
 
 def now() -> datetime:
-    """The simulated time."""
-    return _START + timedelta(seconds=asyncio.get_running_loop().time())
+    """The server's time: that of a ``VirtualTimeLoop``, and on any other loop the real time."""
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, VirtualTimeLoop):
+        return _START + timedelta(seconds=loop.time())
+    return datetime.now(UTC)

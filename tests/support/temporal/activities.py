@@ -1,7 +1,8 @@
-"""Regular activities as the server runs them: attempts at workers, with retries, timeouts and cancellation."""
+"""Activities as the server runs them: attempts at workers, with retries, timeouts and cancellation."""
 
 import asyncio
 import itertools
+from abc import ABC, abstractmethod
 
 from temporalio.api.common.v1 import ActivityType, Payloads
 from temporalio.api.enums.v1 import EventType, TimeoutType
@@ -16,11 +17,8 @@ from temporalio.api.history.v1 import (
 from temporalio.bridge.proto.activity_result import ActivityResolution, Cancellation
 from temporalio.bridge.proto.activity_result import Failure as Failed
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity
-from temporalio.client import Client
 
-from tests.integration.simulation.attempts import Activities, Attempt
-from tests.integration.simulation.clock import now
-from tests.integration.simulation.faults import Faults
+from tests.support.temporal.clock import now
 
 CANCELLED = ActivityResolution(
     cancelled=Cancellation(failure=Failure(message="Cancelled", canceled_failure_info=CanceledFailureInfo()))
@@ -29,83 +27,47 @@ _DEFAULT_INTERVALS = 1.0, 100.0
 """Temporal's first and longest pause between attempts where a command sets none."""
 
 
-class RegularActivity:
-    """A scheduled activity."""
+class ScheduledActivity(ABC):
+    """A scheduled activity. A subclass says how an attempt reaches a worker."""
 
-    def __init__(self, command: ScheduleActivity, activities: Activities, client: Client, faults: Faults) -> None:
-        self._command = command
-        self._function = activities[command.activity_type]
-        self._client = client
-        self._faults = faults
-        self._scheduled = now()
-        self._cancel = asyncio.Event()
-
-    def cancel(self) -> None:
-        """Request its cancellation: an attempt learns of it with its next heartbeat."""
-        self._cancel.set()
+    def __init__(self, command: ScheduleActivity) -> None:
+        self.command = command
+        self.scheduled = now()
+        self.cancel_requested = asyncio.Event()
 
     async def run(self) -> ActivityResolution:
         """Make attempts until one ends the activity."""
         for number in itertools.count(1):
-            # It waits for a worker.
-            if await self._cancelled_within(self._faults.delay()):
-                return CANCELLED
-            result = await self._attempt(number)
+            result = await self.attempt(number)
             pause = self._pause_after(number, result)
-            limit = self._command.schedule_to_close_timeout.ToSeconds()
-            if pause is None or 0 < limit < (now() - self._scheduled).total_seconds() + pause:
+            limit = self.command.schedule_to_close_timeout.ToSeconds()
+            if pause is None or 0 < limit < (now() - self.scheduled).total_seconds() + pause:
                 return result
-            if await self._cancelled_within(pause):
+            if await self.is_cancelled_within(pause):
                 return CANCELLED
         raise AssertionError
 
-    async def _cancelled_within(self, seconds: float) -> bool:
+    @abstractmethod
+    async def attempt(self, number: int) -> ActivityResolution:
+        """Wait for a worker, and let it make the attempt with this number, counted from 1."""
+
+    async def is_cancelled_within(self, seconds: float) -> bool:
+        """Wait for a request to cancel the activity, and return whether one has come."""
         try:
             async with asyncio.timeout(seconds):
-                return await self._cancel.wait()
+                return await self.cancel_requested.wait()
         except TimeoutError:
             return False
 
-    async def _attempt(self, number: int) -> ActivityResolution:
-        limit = self._command.start_to_close_timeout.ToTimedelta()
-        lost, given_up = self._faults.worker_lost(), False
-
-        def heartbeat() -> None:
-            if given_up or (self._cancel.is_set() and not lost):
-                asyncio.get_running_loop().call_soon(attempt.cancel)
-
-        attempt = Attempt(
-            self._client,
-            self._function,
-            self._command.arguments,
-            scheduled=self._scheduled,
-            number=number,
-            time_limit=limit,
-            heartbeat=heartbeat,
-        )
-        reported = asyncio.create_task(self._report(attempt))
-        contact = self._faults.within(0.2) if lost else limit.total_seconds()
-        await asyncio.wait([reported], timeout=contact)
-        if reported.done():
-            return reported.result()
-        if not lost:
-            given_up = True
-            return _timed_out(TimeoutType.TIMEOUT_TYPE_START_TO_CLOSE)
-        if self._faults.killed():
-            attempt.ended.cancel()
-        await asyncio.sleep(self._command.heartbeat_timeout.ToTimedelta().total_seconds())
-        return _timed_out(TimeoutType.TIMEOUT_TYPE_HEARTBEAT)
-
-    async def _report(self, attempt: Attempt) -> ActivityResolution:
-        result = await attempt.ended
-        await asyncio.sleep(self._faults.delay())
-        return result
-
     def _pause_after(self, number: int, result: ActivityResolution) -> float | None:
         """Seconds until the next attempt; None if there is none."""
-        policy, failure = self._command.retry_policy, result.failed.failure
+        policy, failure = self.command.retry_policy, result.failed.failure
         reason = failure.application_failure_info
-        if not result.HasField("failed") or self._cancel.is_set() or reason.non_retryable:
+        if not result.HasField("failed") or self.cancel_requested.is_set() or reason.non_retryable:
+            return None
+        if failure.timeout_failure_info.timeout_type == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
+            return None
+        if reason.type in policy.non_retryable_error_types:
             return None
         if policy.maximum_attempts and number >= policy.maximum_attempts:
             return None
@@ -116,10 +78,11 @@ class RegularActivity:
             first = policy.initial_interval.ToTimedelta().total_seconds()
         if policy.HasField("maximum_interval"):
             longest = policy.maximum_interval.ToTimedelta().total_seconds()
-        return min(first * 2 ** (number - 1), longest)
+        return min(first * (policy.backoff_coefficient or 2) ** (number - 1), longest)
 
 
-def _timed_out(kind: TimeoutType.ValueType) -> ActivityResolution:
+def timed_out(kind: TimeoutType.ValueType) -> ActivityResolution:
+    """The result of an attempt that has exceeded a time limit."""
     info = TimeoutFailureInfo(timeout_type=kind)
     return ActivityResolution(failed=Failed(failure=Failure(message="activity timeout", timeout_failure_info=info)))
 
