@@ -3,6 +3,9 @@
 The logic of a transaction is written once, as coroutines that run on the engine's loop. Some of its work belongs in the
 application's own thread or loop: a tool's code, ``interrupt()``, a checkpointer. A coroutine hands such work back to
 its ``Caller`` as a ``Job``. ``SyncCaller`` and ``AsyncCaller`` do the jobs while they wait.
+
+A job that has begun belongs to its coroutine, and so to the saga. If a client disconnects while a booking waits for its
+answer, the caller leaves at once. The booking runs on in a task of its own, and the rollback gets its result.
 """
 
 import asyncio
@@ -11,11 +14,13 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from queue import SimpleQueue
 from typing import Any, Generic, ParamSpec, TypeVar
 
+import anyio
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolUnavailable
@@ -23,9 +28,6 @@ from countermand.saga.model.types import JsonObject
 
 T = TypeVar("T")
 P = ParamSpec("P")
-
-_GRACE = 5.0
-"""Seconds that an async job gets to finish after its caller is cancelled. A tool that is cut off is in doubt."""
 
 
 class CallerLeft(ToolUnavailable):
@@ -80,10 +82,15 @@ Work = Callable[["Caller"], Coroutine[object, object, T]]
 
 
 class Caller(ABC):
-    """The thread or task that waits for a coroutine. The coroutine continues even if its caller has ``left``."""
+    """The thread or task that waits for a coroutine. The coroutine continues even if its caller has ``left``.
+
+    Attributes:
+        is_optional: Set by a coroutine whose further calls must be made even if their caller has left.
+    """
 
     def __init__(self) -> None:
         self.left = False
+        self.is_optional = False
         self._jobs: list[Job[Any]] = []
         self._lock = threading.Lock()
 
@@ -95,9 +102,13 @@ class Caller(ABC):
         self.offer(job)
         outcome = asyncio.wrap_future(job.outcome)
         await asyncio.wait([outcome])
-        if outcome.cancelled():
+        if not outcome.cancelled():
+            return outcome.result()
+        if not self.is_optional:
             raise CallerLeft
-        return outcome.result()
+        job = Job(job.run, job.arun)
+        self._do_in_background(job)
+        return await asyncio.wrap_future(job.outcome)
 
     def offer(self, job: Job[Any]) -> None:
         """Hand a job to the caller. The job is cancelled if the caller leaves before it begins."""
@@ -110,6 +121,10 @@ class Caller(ABC):
     @abstractmethod
     def send(self, message: _Message) -> None:
         """Wake the caller, from any thread."""
+
+    @abstractmethod
+    def _do_in_background(self, job: Job[Any]) -> None:
+        """Begin a job without the waiting thread or task."""
 
     def _leave(self) -> None:
         with self._lock:
@@ -131,6 +146,10 @@ class SyncCaller(Caller, Generic[T]):
     def send(self, message: _Message) -> None:
         self._inbox.put(message)
 
+    @override
+    def _do_in_background(self, job: Job[Any]) -> None:
+        asyncio.get_running_loop().run_in_executor(None, job.do)
+
     def events(self) -> Generator[JsonObject]:
         """Do the coroutine's jobs, and yield its events, until it ends."""
         try:
@@ -151,33 +170,38 @@ class SyncCaller(Caller, Generic[T]):
 
 
 class AsyncCaller(Caller, Generic[T]):
-    """A task that starts a coroutine and waits for it.
+    """A task that starts a coroutine and waits for it. Other tasks on its loop do the jobs, one after the other.
 
     Unlike a thread, it can give up a job whose coroutine has ended, as after a timeout.
     """
 
     def __init__(self, submit: Submit, work: Work[T]) -> None:
         super().__init__()
-        self._loop, self._inbox = asyncio.get_running_loop(), asyncio.Queue[_Message]()
-        self._ended = self._loop.create_future()
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()
+        self._events = asyncio.Queue[JsonObject | None]()
+        self._doing: list[asyncio.Task[None]] = []
+        self._turn = asyncio.Lock()
         self.outcome: Future[T] = submit(work(self))
         self.outcome.add_done_callback(lambda _: self.send(None))
 
     @override
     def send(self, message: _Message) -> None:
-        with suppress(RuntimeError):  # The caller's loop is closed.
-            self._loop.call_soon_threadsafe(self._inbox.put_nowait, message)
-            if message is None:
-                self._loop.call_soon_threadsafe(self._ended.set_result, None)
+        try:
+            self._loop.call_soon_threadsafe(self._receive, message)
+        except RuntimeError:  # The caller's loop is closed.
+            if isinstance(message, Job):
+                message.outcome.cancel()
+
+    @override
+    def _do_in_background(self, job: Job[Any]) -> None:
+        self.send(job)
 
     async def events(self) -> AsyncGenerator[JsonObject]:
-        """Do the coroutine's jobs, and yield its events, until it ends."""
+        """Yield the coroutine's events, until it ends."""
         try:
-            while (message := await self._inbox.get()) is not None:
-                if isinstance(message, Job):
-                    await self._do(message)
-                else:
-                    yield message
+            while (event := await self._events.get()) is not None:
+                yield event
         finally:
             self._leave()
 
@@ -187,15 +211,30 @@ class AsyncCaller(Caller, Generic[T]):
             show(event)
         return self.outcome.result()
 
+    async def wait_for_cleanup(self) -> T:
+        """Like ``wait``, also within a cancelled scope of anyio, which would cancel each ``await`` again.
+
+        Starlette cancels a response in that way. A further ``Task.cancel()`` still ends the wait.
+        """
+        with anyio.CancelScope(shield=True):
+            await self.wait()
+        return self.outcome.result()
+
+    def _receive(self, message: _Message) -> None:
+        if isinstance(message, Job):
+            doing = asyncio.create_task(self._do(message), context=self._context.copy())
+            # A loop that shuts down cancels its tasks, and the coroutine must not wait for their jobs.
+            doing.add_done_callback(lambda _: message.outcome.cancel())
+            self._doing.append(doing)
+            return
+        self._events.put_nowait(message)
+        if message is None:
+            for doing in self._doing:
+                doing.cancel()
+
     async def _do(self, job: Job[Any]) -> None:
-        doing = asyncio.create_task(job.ado())
-        try:
-            await asyncio.wait([doing, self._ended], return_when=asyncio.FIRST_COMPLETED)
-        except asyncio.CancelledError:
-            await asyncio.wait([doing], timeout=_GRACE)
-            raise
-        finally:
-            doing.cancel()
+        async with self._turn:
+            await job.ado()
 
 
 def is_on_loop() -> bool:

@@ -11,6 +11,7 @@ from functools import cache
 from importlib.metadata import version
 from itertools import count
 from typing import Any, TypeAlias, TypeGuard, TypeVar, cast
+from uuid import UUID
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph import errors
@@ -25,6 +26,7 @@ from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
 from langsmith import tracing_context
 from pydantic import BaseModel
 
+from countermand.agents.calls.positions import HANDLER, ChildKind
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import bound
 
@@ -157,6 +159,38 @@ class Answers:
             yield
 
 
+class Counters:
+    """The counters with which LangGraph numbers the children of one task. See ``children``.
+
+    Attributes:
+        task_id: The task's id.
+    """
+
+    def __init__(self, task_id: str, scratchpad: Any) -> None:  # noqa: ANN401 - its class is private
+        self.task_id = task_id
+        self._counters = {"task": scratchpad.call_counter, "graph": scratchpad.subgraph_counter}
+
+    @classmethod
+    def of_running_task(cls) -> "Counters | None":
+        """Those of the task whose code is running. A callback for the task's own start comes too early for this."""
+        config = var_child_runnable_config.get() or {}
+        scratchpad = config.get("configurable", {}).get(_SCRATCHPAD)
+        task_id = (config.get("metadata") or {}).get("langgraph_checkpoint_ns")
+        return cls(task_id, scratchpad) if scratchpad and task_id else None
+
+    def replace(self, kind: ChildKind, draw: Callable[[], int]) -> int:
+        """Let ``draw`` give out the numbers of one kind from now on, and return how many LangGraph has given out."""
+        counter = self._counters[kind]
+        own = counter._counter  # noqa: SLF001 - all attempts of the task share this object, and no other task has it
+        counter._counter = draw  # noqa: SLF001
+        return own() if own else 0
+
+
+def running_runnable() -> UUID | None:
+    """The id of the innermost LangChain run whose code is running."""
+    return getattr((var_child_runnable_config.get() or {}).get("callbacks"), "parent_run_id", None)
+
+
 def skip_answers(used: int) -> int:
     """Pass over the answers that a recorded call has used. Returns their number: a fork has dropped them."""
     scratchpad = ensure_config().get("configurable", {}).get(_SCRATCHPAD)
@@ -223,9 +257,14 @@ def is_called(metadata: Mapping[str, Any]) -> bool:
     return metadata["langgraph_path"][-1] is True
 
 
-def is_error_handler(metadata: Mapping[str, Any]) -> bool:
-    """Whether a task is the ``error_handler`` of another one."""
-    return "node_error_handler" in metadata["langgraph_path"][2:]
+def path_of(metadata: Mapping[str, Any]) -> str:
+    """Name a task within its superstep, by its node and the index of its ``Send`` or its number as a ``@task``."""
+    node, path = metadata["langgraph_node"], metadata["langgraph_path"]
+    numbers = [part for part in path if type(part) is int]
+    if "node_error_handler" in path[2:]:
+        # One handler can serve several nodes, so it is named after the task that has failed.
+        return f"{HANDLER}{numbers}" if numbers else f"{HANDLER}{path[1]}[]"
+    return f"{node}{numbers[-1:]}"
 
 
 @cache
@@ -261,7 +300,10 @@ def _trial_run() -> bool:
             interrupt(None)
         seen.append((answers.places, CHECKPOINTER in config.get("configurable", {})))
         seen.append(len(current_messages()))
-        for given in (state, {"messages": ["again"]}, state):  # The last one is in the cache.
+        subgraph.invoke(state)
+        if counters := Counters.of_running_task():
+            seen.append([counters.replace("task", count(5).__next__), counters.replace("graph", count(7).__next__)])
+        for given in ({"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)
 
     subgraph: Any = (
@@ -274,4 +316,4 @@ def _trial_run() -> bool:
         paused = graph.checkpointer.get_tuple(config)
         graph.invoke(Command(resume=True), config)
     shows_pause = len(pending_interrupts(paused)) == 1 and missing_nodes(subgraph, paused) == ["outer"]
-    return shows_pause and seen == [([0], True), 1, (0, False), (1, False)]
+    return shows_pause and seen == [([0], True), 1, (0, False), [0, 1], (7, False)]

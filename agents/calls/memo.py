@@ -3,12 +3,23 @@
 When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
 them. So are those of code that has failed. A call with the same tool and arguments claims a released one, and gets its
 result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
+
+A task that starts again releases what descends from its earlier attempt, and nothing of a sibling. But LangGraph may
+give a resumed task the stored result of a ``@task`` or a subgraph, whose calls are then not made again. So the memo also
+knows which stored results *hold* a call::
+
+    attempt 1    subgraph 0: book(seat)            held by subgraph 0
+    attempt 2                                      released
+                 subgraph 1000000: book(seat)      claimed, and held by both
+                 interrupt()
+    resumed                                        released
+                 subgraph 0 returns its result     claimed by subgraph 0, without a call
 """
 
 import json
 import threading
 import uuid
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from math import inf
@@ -17,7 +28,19 @@ from typing import Self, cast
 from pydantic import BaseModel, Field, JsonValue
 
 from countermand.agents.calls.approvals import Answer, Question
-from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Position, are_parallel, is_within
+from countermand.agents.calls.positions import (
+    CALLED,
+    DETACHED,
+    HANDLER,
+    Child,
+    Position,
+    are_parallel,
+    child_of,
+    first_difference,
+    is_below,
+    is_within,
+    without_numbers,
+)
 from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
@@ -33,6 +56,8 @@ class Entry(BaseModel):
 
     Attributes:
         args: The digest of its arguments; empty if they were invalid.
+        held_by: The tasks within a ``@task`` or a subgraph that have made it, and whose results may be used again.
+        job: The digest of the human messages of the subagent whose model has asked for it.
         made: When it was last made, by the clock that dates the run's checkpoints.
         call_id: The model's id for it, which only connects it with its message.
         shown: The call with its arguments, for a model or a person.
@@ -56,6 +81,8 @@ class Entry(BaseModel):
     tool: str
     args: str
     made: datetime
+    held_by: tuple[Position, ...] = ()
+    job: str = ""
     call_id: str | None = None
     shown: str = ""
     values: dict[str, str] = {}
@@ -108,6 +135,27 @@ class Entry(BaseModel):
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""
         self.released |= self.done or self.running
+        self.drop_holders(lambda holder: holder == self.position)
+
+    def claim(self, position: Position) -> None:
+        """Record that the task at a position makes the call now, or has a stored result which includes it."""
+        if without_numbers(position) != without_numbers(self.position):
+            # The answers that the call has used are those of another task.
+            self.interrupts = 0
+        self.position = position
+        self.released = False
+        if len(position) > 1 and position not in self.held_by:
+            self.held_by = (*self.held_by, position)
+
+    def release(self, is_lost: Callable[[Position], bool]) -> None:
+        """Release the call if the result of its task is lost for good, as ``is_lost`` says of a position."""
+        if is_lost(self.position):
+            self.released = True
+        self.drop_holders(is_lost)
+
+    def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:
+        """Forget the holders whose results will not be used again."""
+        self.held_by = tuple(holder for holder in self.held_by if not is_lost(holder))
 
 
 class Decision(BaseModel):
@@ -124,7 +172,7 @@ class _Runs(BaseModel):
     resumed_by: list[str] = []
     finishes: str = ""
     replays: bool = False
-    passed_over: dict[str, list[str]] = {}
+    misnumbered: dict[str, int] = {}
 
 
 class CallMemo:
@@ -143,7 +191,7 @@ class CallMemo:
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
-        self._failed_children: dict[str, set[str]] = {}
+        self._failed_children: set[tuple[Position, Child]] = set()
         self._sent: JsonObject = {}
         self._sent_entries: dict[str, tuple[object, ...]] = {}
         self._writer, self._requests = uuid.uuid4().hex[:8], 0
@@ -164,6 +212,16 @@ class CallMemo:
     def finishes(self) -> str:
         """The id of the saga that stopped after its pivot and whose run this transaction completes; empty if none."""
         return self._runs.finishes
+
+    @property
+    def misnumbered(self) -> dict[str, int]:
+        """By the id of a task: the first number under which its retry has stored the result of another ``@task``."""
+        return self._runs.misnumbered
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether a run that resumes this one could do without it."""
+        return not (self.entries or self.unfinished.stops or self.misnumbered)
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.
@@ -199,7 +257,7 @@ class CallMemo:
         known = {entry.identity for entry in self.entries}
         for entry in self.of(progress).effects():
             if entry.identity not in known and not entry.committed_in:
-                self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True}))
+                self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True, "held_by": ()}))
 
     @classmethod
     def of(cls, progress: Progress) -> Self:
@@ -243,56 +301,80 @@ class CallMemo:
                 changes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {"released": state[0]}
         return changes
 
-    def task_started(self, position: Position, *, retried: bool = False) -> None:
-        """Record that a task starts. If it has run before, release its calls and those of later supersteps."""
-        parent, task = position[:-1], position[-1]
+    def task_started(self, position: Position, *, retried: bool) -> None:
+        """Record that a task starts. If it has run before, release its calls and those of later supersteps.
+
+        Args:
+            position: The task's position.
+            retried: Whether this is a retry, which runs all its children again. A resumed task may continue those of
+                series 0, whose own tasks then tell which calls they make again.
+        """
+
+        def is_left(child: Child) -> bool:
+            return retried or child.series != 0
+
         with self._lock:
             self._failed_tasks.discard(position)
-            for entry in self._within(parent, task.graph, from_step=task.step):
-                level, *below = entry.position[len(parent) :]
-                # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
-                again = level == task and (not below or below[0].graph.startswith(DETACHED))
-                entry.released |= again or level.step > task.step
-                # A retry runs its subgraphs under other names, and each ``@task`` again, even one that has finished.
-                if retried and level == task and below and below[0].graph == CALLED:
-                    # As a call of the retried task itself, it is not parallel to those of the new attempt.
-                    entry.position, entry.released = position, True
-                elif retried and level == task and below:
-                    self._failed.add((position, below[0].graph))
+            for entry in self.entries:
+                entry.release(lambda made_at: _is_replaced(made_at, by=position))
+                if not (retried or self._is_loose(entry)):
+                    _assume_stored_task(entry, position)
+            self.leave_children(position, is_left)
 
     def task_failed(self, position: Position) -> None:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
         with self._lock:
             self._failed_tasks.add(position)
+            for entry in self.entries:
+                entry.drop_holders(lambda holder: holder == position)
 
-    def child_started(self, parent: str, child: str) -> None:
-        """Record that the task with the id ``parent`` runs a ``@task`` or a subgraph, or retries that ``@task``."""
+    def task_finished(self, position: Position) -> None:
+        """Record that a task has returned. Its result holds the calls that it has now, and no others."""
         with self._lock:
-            failed = self._failed_children.setdefault(parent, set())
-            failed.discard(child)
-            if passed_over := {*self._runs.passed_over.pop(parent, ()), *failed} - {child}:
-                self._runs.passed_over[parent] = sorted(passed_over)
+            for entry in self.entries:
+                kept = None if self._is_loose(entry) else entry.position
+                entry.drop_holders(lambda holder, kept=kept: holder != kept and is_below(holder, position))
 
-    def child_failed(self, parent: str, child: str) -> None:
-        """Record that a child of a task has failed. Does nothing for a task that has run no child."""
+    def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
+        """Release the calls of the children that a task has left behind. Their stored results still hold them."""
         with self._lock:
-            self._failed_children.get(parent, set()).add(child)
+            for entry in self.entries:
+                child = child_of(parent, entry.position)
+                if child is not None and is_left(child):
+                    entry.released = True
+        self.unfinished.leave_children(parent, is_left)
 
-    def children_with_effects(self, position: Position) -> set[str]:
-        """The names of a task's ``@task``s and subgraphs that have had an effect, also before the run was resumed."""
-        with self._lock:
-            depth, made = len(position), (each.position for each in self.entries if each.done and not each.superseded)
-            children = (each[depth] for each in made if len(each) > depth and each[:depth] == position)
-            names = {child.path if child.graph == CALLED else child.graph for child in children}
-            return {name for name in names if not name.startswith(DETACHED)}
+    def child_reached(self, parent: Position, child: Child) -> Entry | None:
+        """Give a child the calls that its stored result holds, since its parent is about to continue or use it.
 
-    def can_resume(self, task_id: str) -> bool:
-        """Whether a task has started no child after a failed one.
-
-        LangGraph stores the results of a task's children by their order. If the failure does not happen again in a
-        resumed run, a finished child's calls are made again, and the next child gets that one's result.
+        Returns:
+            A call that another task has claimed meanwhile, if there is one. The graph takes that effect for two.
         """
-        return task_id not in self._runs.passed_over
+        with self._lock:
+            held = [
+                (entry, holders[-1])
+                for entry in self.entries
+                if (holders := [holder for holder in entry.held_by if child_of(parent, holder) == child])
+            ]
+            shared = None
+            for entry, holder in held:
+                if self._is_loose(entry):
+                    entry.claim(holder)
+                elif child_of(parent, entry.position) != child:
+                    shared = entry
+            self._failed_children.discard((parent, child))
+            return shared
+
+    def child_failed(self, parent: Position, child: Child) -> None:
+        """Count a child's calls as released, because a runnable or a tool around it has failed."""
+        with self._lock:
+            self._failed_children.add((parent, child))
+
+    def graph_stopped(self, parent: Position, graph: str) -> None:
+        """Record that a graph has returned early. Its stored result must not take its calls back from a retry."""
+        with self._lock:
+            for entry in self.entries:
+                entry.drop_holders(lambda holder: is_within(holder, parent, graph))
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
@@ -310,6 +392,7 @@ class CallMemo:
             left = {task for task in last if all(task[:depth] in failed for depth in range(1, len(task)))}
             self._failed_tasks -= left
             self._failed = {(parent, name) for parent, name in self._failed if parent not in left}
+            self._failed_children = {(parent, child) for parent, child in self._failed_children if parent not in left}
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
         """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
@@ -319,10 +402,15 @@ class CallMemo:
         with self._lock:
             before = self._runs.shifts.get(f"{graph}:{after}", 0)
             self._runs.shifts[f"{graph}:{after}"] = by
-            for entry in self._within((), graph):
-                root, *below = entry.position
-                if root.step > after:
-                    entry.position = (root._replace(step=root.step + by - before), *below)
+
+            def moved(position: Position) -> Position:
+                if not is_within(position, (), graph) or position[0].step <= after:
+                    return position
+                return (position[0]._replace(step=position[0].step + by - before), *position[1:])
+
+            for entry in self.entries:
+                entry.position = moved(entry.position)
+                entry.held_by = tuple(map(moved, entry.held_by))
 
     def enter(
         self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
@@ -341,13 +429,17 @@ class CallMemo:
         with self._lock:
             fingerprint = _fingerprint(args)
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
-            repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
+            repeated = [
+                entry
+                for entry in same
+                if self._may_claim(entry, position) or (only_call and entry.position == position)
+            ]
             if repeated:
-                entry = min(repeated, key=lambda entry: entry.position != position)
-                if entry.position != position:
-                    entry.interrupts = 0
-                entry.position, entry.released, entry.running = position, False, True
-                entry.superseded, entry.made = False, datetime.now(UTC)
+                entry = min(repeated, key=lambda entry: _distance(entry.position, position))
+                entry.claim(position)
+                entry.running = True
+                entry.superseded = False
+                entry.made = datetime.now(UTC)
                 return entry
             return self._add(position, tool, args, by_model=by_model)
 
@@ -355,8 +447,8 @@ class CallMemo:
         """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""
         self.unfinished.dismiss_waiting(graph)
         with self._lock:
-            for entry in self._within((), graph):
-                entry.released |= entry.position[0].step > step
+            for entry in self.entries:
+                entry.release(lambda made_at: is_within(made_at, (), graph) and made_at[0].step > step)
 
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
@@ -451,6 +543,17 @@ class CallMemo:
         skipped = [other for other in self.forgotten() if other.identity in entry.skips] if entry.skips else []
         return skipped[0] if skipped and any(each.pivots for each in (entry, *self.effects())) else None
 
+    def made_for_same_job(self, entry: Entry) -> Entry | None:
+        """Return an equal effect that the same task has had through another subagent with the same instructions.
+
+        The task may be trying the job again, or may want it done twice. Nothing tells these two apart.
+        """
+        for other in self.effects() if entry.job else ():
+            is_equal = (other.tool, other.args, other.job) == (entry.tool, entry.args, entry.job)
+            if is_equal and not self._is_loose(other) and _are_in_other_children(entry.position, other.position):
+                return other
+        return None
+
     def why_misjudged(self) -> str:
         """Return a message if the graph has lost track of an effect, and otherwise an empty string."""
         if forgotten := self.forgotten():
@@ -466,6 +569,7 @@ class CallMemo:
         values = {name: _fingerprint({name: value})[-8:] for name, value in (args or {}).items()}
         entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, made=datetime.now(UTC))
         entry.values, entry.running = values, True
+        entry.claim(position)
         refused = (other for other in self.entries if other.is_refused and other.tool == tool)
         tries = [other for other in refused if _follows(entry, other, by_model=by_model)]
         # It is the second try of one call at most: with the same arguments, or else with invalid ones.
@@ -482,10 +586,56 @@ class CallMemo:
         return [entry for entry in late if is_within(entry.position, parent, graph)]
 
     def _is_loose(self, entry: Entry) -> bool:
-        if entry.released or not (self._failed or self._failed_tasks):
-            return entry.released
-        in_graph = any(is_within(entry.position, *graph) for graph in self._failed)
-        return in_graph or any(entry.position[: len(task)] == task for task in self._failed_tasks)
+        """Whether a call is released, or belongs to code that has failed."""
+        position = entry.position
+        return (
+            entry.released
+            or any(is_within(position, *graph) for graph in self._failed)
+            or any(is_below(position, task) for task in self._failed_tasks)
+            or any(child_of(parent, position) == child for parent, child in self._failed_children)
+        )
+
+    def _may_claim(self, entry: Entry, position: Position) -> bool:
+        """Whether the task at a position may take a call over. A sibling's stored result may still come back for it."""
+        return self._is_loose(entry) and not any(are_parallel(position, holder) for holder in entry.held_by)
+
+
+def _is_replaced(made_at: Position, *, by: Position) -> bool:
+    """Whether the start of the task at ``by`` shows that the graph has lost the result of the task at ``made_at``."""
+    parent, task = by[:-1], by[-1]
+    if not is_within(made_at, parent, task.graph):
+        return False
+    level, *below = made_at[len(parent) :]
+    if level == task:
+        return not below or below[0].graph.startswith(DETACHED)
+    # A node and its error handler take each other's place.
+    return level.step > task.step or level.handles(task) or task.handles(level)
+
+
+def _assume_stored_task(entry: Entry, parent: Position) -> None:
+    """Move a call from a retry's ``@task`` to that of the first attempt, whose result the resumed parent will get.
+
+    No callback shows that result being used. But both attempts have made the call, so the resumed one will too.
+    """
+    current = child_of(parent, entry.position)
+    if current is None or current.series == 0:
+        return
+    for holder in entry.held_by:
+        if child_of(parent, holder) == Child("task", current.place):
+            entry.claim(holder)
+
+
+def _distance(made_at: Position, position: Position) -> tuple[bool, bool]:
+    """Orders the released calls that a task could claim: its own come first, then its own from another series."""
+    return made_at != position, without_numbers(made_at) != without_numbers(position)
+
+
+def _are_in_other_children(one: Position, other: Position) -> bool:
+    """Whether two tasks belong to different children of one task."""
+    apart = first_difference(one, other)
+    if apart is None or one[0] != other[0]:
+        return False
+    return apart[0].graph != apart[1].graph or apart[0].graph == CALLED
 
 
 def _without_alternative(entries: list[Entry]) -> list[Entry]:

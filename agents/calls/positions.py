@@ -8,7 +8,7 @@ the first subgraph that the node ``checkout`` runs in superstep 3 is at::
 It does not depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
 """
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 DETACHED = "~"
 """Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
@@ -19,13 +19,51 @@ CALLED = "task"
 HANDLER = "!"
 """Begins the path of a node's error handler, which runs after that node within the same superstep."""
 
+SERIES_LENGTH = 1_000_000
+"""How many numbers a series of children has. ``children`` says what a series is for."""
+
+ChildKind = Literal["task", "graph"]
+
+
+class Child(NamedTuple):
+    """A ``@task`` or a subgraph, with its number among the children of that kind which one task runs."""
+
+    kind: ChildKind
+    number: int
+
+    @property
+    def series(self) -> int:
+        """The series of its number; 0 unless something in its parent has failed before it."""
+        return self.number // SERIES_LENGTH
+
+    @property
+    def place(self) -> int:
+        """How many children of its kind the same attempt of its parent has run before it."""
+        return self.number % SERIES_LENGTH
+
 
 class Level(NamedTuple):
-    """A task within one graph."""
+    """A task within one graph. The path of a ``@task`` ends with its number, as in ``pay[2]``."""
 
     graph: str
     step: int
     path: str
+
+    @property
+    def child(self) -> Child | None:
+        """The child that it is or belongs to, for any level but the outermost; None if its graph has its own thread."""
+        if self.graph == CALLED:
+            return Child("task", int(self.path.rpartition("[")[2].removesuffix("]")))
+        return Child("graph", int(self.graph)) if self.graph.isdigit() else None
+
+    def handles(self, other: "Level") -> bool:
+        """Whether it is the error handler of another task. LangGraph names the task of a ``Send`` only by its index."""
+        if (self.graph, self.step) != (other.graph, other.step) or not self.path.startswith(HANDLER):
+            return False
+        handled = self.path.removeprefix(HANDLER)
+        if handled.startswith("["):
+            return other.path.endswith(handled) and other != self
+        return other.path == handled
 
 
 Position = tuple[Level, ...]
@@ -36,6 +74,23 @@ def is_within(position: Position, parent: Position, graph: str) -> bool:
     return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
 
 
+def is_below(position: Position, task: Position) -> bool:
+    """Whether a position is that of a task, or of anything that the task runs."""
+    return position[: len(task)] == task
+
+
+def child_of(parent: Position, position: Position) -> Child | None:
+    """The child of the task at ``parent`` within which a position is; None if there is no such child."""
+    if len(position) > len(parent) and is_below(position, parent):
+        return position[len(parent)].child
+    return None
+
+
+def without_numbers(position: Position) -> list[str]:
+    """What a task's position has in common with its positions in other series."""
+    return [level.path.partition("[")[0] if level.graph == CALLED else level.path for level in position]
+
+
 def first_difference(one: Position, other: Position) -> tuple[Level, Level] | None:
     """The outermost levels in which two positions differ; None if one task is the other, or runs within it."""
     return next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
@@ -44,4 +99,9 @@ def first_difference(one: Position, other: Position) -> tuple[Level, Level] | No
 def are_parallel(one: Position, other: Position) -> bool:
     """Return True if two tasks, or their enclosing tasks, are different tasks of the same superstep."""
     apart = first_difference(one, other)
-    return apart is not None and apart[0][:2] == apart[1][:2] and not apart[1].path.startswith(HANDLER)
+    if apart is None or apart[0][:2] != apart[1][:2]:
+        return False
+    own, its = apart
+    if own.graph == CALLED and own.child and its.child:
+        return own.child.series == its.child.series
+    return not (own.handles(its) or its.handles(own))

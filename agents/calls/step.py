@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, cast, get_args
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.tools import ToolException
 from langgraph.config import get_stream_writer
 from langgraph.errors import GraphInterrupt
@@ -30,6 +30,7 @@ from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import Position
+from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction, logger
 from countermand.saga.audit.entries import digest
@@ -108,6 +109,11 @@ class Task:
         last = self.messages[-1] if self.messages else None
         return sum(call["name"] == tool for call in last.tool_calls) if isinstance(last, AIMessage) else 0
 
+    def job(self) -> str:
+        """The digest of the instructions that its graph was given; empty if it has no messages."""
+        said = [message.text for message in self.messages if isinstance(message, HumanMessage)]
+        return fast_digest(said)[-8:] if said else ""
+
     def show_messages(self, transaction: Transaction) -> None:
         """Let the transaction's policy know what the task has read."""
         transaction.reads.scan(self.messages, of_user=len(self.position) <= 1, tainted=transaction.earlier.tainted)
@@ -140,6 +146,9 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
         )
         self._is_repeat = bool(entry.shown)
+        self._made = entry.made
+        if self._by_model and len(task.position) > 1:
+            entry.job = task.job()
         entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
@@ -173,11 +182,19 @@ class StepCall:
             raise
         except BaseException:
             # It was cancelled, and its effect may still land. Only a repeat of the call can account for it.
-            entry.done = entry.released = True
+            entry.done = True
+            if self._is_latest:
+                entry.abandon()
             raise
         finally:
-            entry.running = False
+            if self._is_latest:
+                entry.running = False
             entry.superseded |= self._is_read or self._reply.repeated
+
+    @property
+    def _is_latest(self) -> bool:
+        """Whether no repeat has claimed the call. After a node's timeout, its retry may come before this one ends."""
+        return self._entry.made is self._made
 
     async def run(self, caller: Caller) -> None:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
@@ -266,12 +283,8 @@ class StepCall:
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
         if entry.pivots and not entry.done:
             self._check_pivot()
-        if not (entry.done or self._is_read) and (skipped := transaction.memo.skipped_for_good(entry)):
-            raise PolicyRefused(
-                REPEAT,
-                f"it could not be undone, and this part of the run has had another effect before: {skipped.shown}. "
-                "Code that runs again must first repeat its calls, with the same arguments",
-            )
+        if not (entry.done or self._is_read):
+            self._check_not_twice()
         served_by = await self._served_by()
         checked = self._with_id_checks(args, served_by) if self._by_model else self._tool
         details = CallDetails(
@@ -321,6 +334,22 @@ class StepCall:
             return tool
         # The types of their results say which ids come from tools, even before any tool has returned one.
         return tool.with_argument_ids(returned_kinds(self._tool, args, served_by.values()))
+
+    def _check_not_twice(self) -> None:
+        """Refuse a new call if it may repeat an earlier effect, in a way that no later rollback would repair."""
+        memo = self._transaction.memo
+        if skipped := memo.skipped_for_good(self._entry):
+            raise PolicyRefused(
+                REPEAT,
+                f"it could not be undone, and this part of the run has had another effect before: {skipped.shown}. "
+                "Code that runs again must first repeat its calls, with the same arguments",
+            )
+        if memo.made_for_same_job(self._entry):
+            raise PolicyRefused(
+                REPEAT,
+                "another agent with the same instructions has already made this call. To retry an agent, raise an error "
+                "within with_retry(). To have its job done twice, give each of the two jobs its own words",
+            )
 
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga would be rolled back anyway."""

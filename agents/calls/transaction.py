@@ -329,14 +329,17 @@ class Transaction:
 
         Call it within a task: only there is LangGraph's runtime known, from which a function may take the principal.
         """
-        source, policy = self.options.principal, self.options.policy or Policy()
-        principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
+        source = self.options.principal
+        return self.act_for(source(get_runtime()) if callable(source) else source or self.remote.start.principal)
+
+    def act_for(self, principal: Principal) -> Principal:
+        """Like ``apply_options``, with a principal that is known."""
         if self.memo.finishes:
             self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
                 lease=self._lease,
-                policy=policy,
+                policy=self.options.policy or Policy(),
                 principal=principal,
                 earlier=self.earlier,
                 carried=self.carried,
@@ -361,18 +364,24 @@ class Transaction:
         if principal != self.remote.start.principal:
             raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
 
+    @property
+    def needs_saga(self) -> bool:
+        """Whether its workflow has not started, although a run that resumes this one would need what it knows."""
+        knows_something = not self.memo.is_empty or self.reads.read_untrusted or self.decisions.announce_step
+        return knows_something and not (self.remote.started or self.remote.ended)
+
+    async def begin(self, find_principal: Callable[[], Awaitable[Principal]]) -> None:
+        """Start the saga before its first step. ``find_principal`` is needed if no task has told the principal."""
+        if self._principal is None:
+            self.act_for(await find_principal())
+        with suppress(WorkflowAlreadyStartedError):
+            await self.remote.begin()
+        await self.remote.hold()
+
     async def save(self, *, pause: bool = False) -> None:
-        """Send the memo to the saga. With ``pause``, the saga then waits to be resumed."""
-        remote, memo = self.remote, self.memo
-        has_objections = memo.refused() or memo.unfinished.stops
-        has_news = has_objections or self.reads.read_untrusted or any(entry.committed_in for entry in memo.entries)
-        if pause and not remote.started and self._principal and (has_news or self.decisions.announce_step):
-            # Only the saga can tell the run that resumes this one.
-            with suppress(WorkflowAlreadyStartedError):
-                await remote.begin()
-        if remote.started:
-            deadline = self._resume_within if pause else None
-            await self._pause(deadline)
+        """Send the memo to the saga, if there is one. With ``pause``, the saga then waits to be resumed."""
+        if self.remote.started:
+            await self._pause(self._resume_within if pause else None)
 
     async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
         async with self.decisions.sending() as decisions:
@@ -408,6 +417,8 @@ class Transaction:
             return self.state
         report = await self._end(cause, error, caller)
         finished = self.state = await self._finished(report)
+        # A thread that does not learn of a rollback would go on telling its user that the effects exist.
+        caller.is_optional = True
         for thread in self.threads.values():
             try:
                 await thread.learn(replace(finished, failure=failure), caller)

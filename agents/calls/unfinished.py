@@ -14,11 +14,20 @@ Both are kept in the saga's notes, since a pause or a crash may come before the 
 """
 
 import threading
+from collections.abc import Callable
 from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.agents.calls.positions import CALLED, Position, are_parallel, first_difference, is_within
+from countermand.agents.calls.positions import (
+    CALLED,
+    Child,
+    Position,
+    are_parallel,
+    child_of,
+    first_difference,
+    is_within,
+)
 from countermand.saga.model.types import Frozen, JsonObject
 
 
@@ -76,7 +85,7 @@ class Stop(Frozen):
 class _Note(Frozen):
     stops: tuple[Stop, ...] = ()
     midway: tuple[Agent, ...] = ()
-    waiting: dict[str, str] = {}  # noqa: RUF012 - pydantic copies it
+    waiting: tuple[tuple[Position, str], ...] = ()
 
 
 class Unfinished:
@@ -91,13 +100,13 @@ class Unfinished:
         self.stops: tuple[Stop, ...] = ()
         self.continued: tuple[Stop, ...] = ()
         self._midway: set[Agent] = set()
-        self._waiting: dict[str, str] = {}
+        self._waiting: dict[Position, str] = {}
         self._lock = threading.Lock()
 
     def dump(self) -> JsonObject:
         """Its state as a note; empty if nothing is unfinished."""
         with self._lock:
-            note = _Note(stops=self.stops, midway=tuple(sorted(self._midway)), waiting=self._waiting)
+            note = _Note(stops=self.stops, midway=tuple(sorted(self._midway)), waiting=tuple(self._waiting.items()))
             return note.model_dump(mode="json", exclude_defaults=True)
 
     def load(self, dumped: JsonValue) -> None:
@@ -126,9 +135,23 @@ class Unfinished:
 
     def allow_retry(self, parent: Position, graph: str) -> None:
         """Let another run of a graph continue the agents that have stopped within it."""
+        self._allow_retry(lambda position: is_within(position, parent, graph))
+
+    def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
+        """Record that some children of a task will not go on, since it runs others in their place."""
+
+        def is_in_left_child(task: Position) -> bool:
+            child = child_of(_without_steps(parent), _without_steps(task))
+            return child is not None and is_left(child)
+
+        self._allow_retry(is_in_left_child)
+        with self._lock:
+            self._waiting = {task: path for task, path in self._waiting.items() if not is_in_left_child(task)}
+
+    def _allow_retry(self, is_retried: Callable[[Position], bool]) -> None:
         with self._lock:
             self.stops = tuple(
-                stop.model_copy(update={"may_be_retried": True}) if is_within(stop.position, parent, graph) else stop
+                stop.model_copy(update={"may_be_retried": True}) if is_retried(stop.position) else stop
                 for stop in self.stops
             )
 
@@ -163,9 +186,9 @@ class Unfinished:
     def dismiss_waiting(self, run: str) -> None:
         """Record that a run no longer waits for the tasks that have paused it."""
         with self._lock:
-            self._waiting = {task: path for task, path in self._waiting.items() if not task.startswith(f"{run}/")}
+            self._waiting = {task: path for task, path in self._waiting.items() if task[0].graph != run}
 
 
-def _without_steps(position: Position) -> str:
+def _without_steps(position: Position) -> Position:
     """Identify a task across a pause. An update or a fork may renumber the supersteps meanwhile."""
-    return "".join(f"{level.graph}/{level.path}/" for level in position)
+    return tuple(level._replace(step=0) for level in position)

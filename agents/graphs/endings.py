@@ -200,6 +200,7 @@ class Endings:
         self._memo.set_failed(graph.parent, graph.name, failed=True)
         if not failed:
             self._stopped_graphs.append(graph)
+            self._memo.graph_stopped(graph.parent, graph.name)
         if failed or self._memo.effects_within(graph.parent, graph.name):
             unfinished.allow_retry(graph.parent, graph.name)
 

@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Awaitable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -83,6 +84,7 @@ class Run:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
         self._since = ""
+        self._was_paused = False
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
         keeper = self.thread or self._served_thread
@@ -206,6 +208,16 @@ class Run:
             await transaction.remote.pause(Pause(seen=transaction.earlier))
         if self._root.name in transaction.memo.paused:
             transaction.memo.paused.remove(self._root.name)
+            self._was_paused = True
+        elif transaction.memo.entries and not transaction.remote.started:
+            # It has the calls of a committed saga. After a crash, the next run would make them again.
+            await self._begin_saga(caller)
+            await transaction.save()
+
+    async def _begin_saga(self, caller: Caller) -> None:
+        """Start the saga if only that can tell a later run what this one knows."""
+        if self.transaction.needs_saga:
+            await self.transaction.begin(partial(self.delivery.principal, caller))
 
     def _stamp_checkpoints(self, stamp: Stamp) -> None:
         # A notice may have moved the checkpoint that the run starts from.
@@ -251,7 +263,7 @@ class Run:
         if self._kept:
             await self._kept.save(caller)
         if self._must_pause:
-            self._note_pause()
+            await self._note_pause(caller)
             if self.owns:
                 await self.transaction.save(pause=True)
                 await self._save_recording()
@@ -282,8 +294,11 @@ class Run:
         if self._paused:
             transaction.memo.paused.remove(root.name)
         pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
+        if self._was_rejected(error):
+            await self._note_pause(caller)
+            return await self._finish(None, caller) if self.owns else None
         if pauses and root.resumable:
-            self._note_pause()
+            await self._note_pause(caller)
         elif pauses and transaction.remote.started:
             why = "as a dry run" if transaction.options.dry_run else "without a checkpointer"
             transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
@@ -295,6 +310,12 @@ class Run:
         elif error is None and not pauses:
             await self._reach_end(caller)
         return await self._finish(error, caller) if self.owns else None
+
+    def _was_rejected(self, error: BaseException | None) -> bool:
+        """Whether LangGraph has rejected the input that was to resume the run, which then still waits for one."""
+        has_failed = self.transaction.state.failure is not None or self.transaction.remote.ended is not None
+        is_error = isinstance(error, Exception) and is_failure(error)
+        return is_error and self._was_paused and not (self.watcher.has_begun or has_failed)
 
     async def _reach_end(self, caller: Caller) -> None:
         """Account for a graph that has returned."""
@@ -357,7 +378,8 @@ class Run:
         except PolicyRefused as refusal:
             decision.abort_reason = decision.abort_reason or f"another run of this thread has spent too: {refusal}"
 
-    def _note_pause(self) -> None:
+    async def _note_pause(self, caller: Caller) -> None:
+        await self._begin_saga(caller)
         self._paused = True
         self.transaction.unfinished.discard(self)
         self.transaction.memo.paused.append(self._root.name)
@@ -375,7 +397,10 @@ class Run:
         if self.input is None or isinstance(self.input, Command):
             stamp = await self._resume(thread, origin, caller)
             if origin.edits or thread.checkpoint_id:
-                self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
+                at_most = origin.edits + bool(thread.checkpoint_id)
+                # The first task tells by how much. But a breakpoint or a crash may come before it.
+                transaction.memo.shift(stamp.run, after=origin.step, by=at_most)
+                self.watcher.renumbered = (origin.step, at_most)
             if not origin.is_paused_here:
                 # The tasks have run before a crash, an update has answered for them, or a fork may never reach them.
                 transaction.memo.unfinished.dismiss_waiting(stamp.run)

@@ -1,7 +1,7 @@
 """``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from typing import Any, NoReturn, cast
@@ -12,14 +12,16 @@ from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from typing_extensions import override
 
+from countermand.agents.calls.children import Children
 from countermand.agents.calls.langgraph_internals import (
+    Counters,
     current_messages,
     interrupts,
     is_called,
-    is_error_handler,
+    path_of,
     subgraph_number,
 )
-from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Level
+from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.siblings import Place, Sibling, Siblings, Status
 from countermand.agents.calls.step import Task, agent_in
@@ -43,9 +45,8 @@ class _Execution:
         path: The names of the nodes and tools that lead to it, and of its own node.
         speaker: It, as an agent. It is one if it calls a model.
         run_id: Its LangChain run.
-        first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
-        children: The names of the ``@task``s and subgraphs that this attempt and earlier ones have started.
-        has_failed_code: Whether a runnable or a tool within it has failed.
+        children: The ``@task``s and subgraphs of all its task's attempts.
+        detached: How many graphs with a thread of their own it has run.
     """
 
     id: str
@@ -54,11 +55,8 @@ class _Execution:
     path: tuple[str, ...]
     speaker: Speaker
     run_id: UUID
-    first_subgraph: int
-    children: set[str]
-    subgraphs: list[int] = field(default_factory=list[int])
+    children: Children
     detached: int = 0
-    has_failed_code: bool = False
 
 
 class TaskWatcher(GraphCallbackHandler):
@@ -90,6 +88,11 @@ class TaskWatcher(GraphCallbackHandler):
         self._speakers: dict[UUID, Speaker] = {}
         self._siblings: dict[object, Siblings] = {}
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether a task has started."""
+        return bool(self._executions)
+
     @override
     def on_chain_start(
         self,
@@ -106,14 +109,12 @@ class TaskWatcher(GraphCallbackHandler):
             return
         metadata, outer = metadata or {}, self._within.get(parent_run_id)
         task_id: str = metadata.get(TASK, "")
-        execution = self._executions.get(task_id, None if task_id else outer)
         # The runnables within a task have its metadata, too.
-        if (
-            task_id
-            and parent_run_id in self._within
-            and (execution is None or execution.task is not (outer and outer.task))
-        ):
+        if task_id and parent_run_id in self._within and (outer is None or outer.id != task_id):
             execution = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
+        else:
+            execution = outer or self._executions.get(task_id)
+            self._find_counters()
         self._within[run_id], self._parents[run_id] = execution, parent_run_id
 
     @override
@@ -125,6 +126,9 @@ class TaskWatcher(GraphCallbackHandler):
             self._end_graph(graph, execution, None)
         elif execution and execution.run_id == run_id:
             self.endings.node_returned(execution.speaker, outputs)
+            if not execution.task.is_left_over:
+                execution.children.parent_returned()
+                self._memo.task_finished(execution.task.position)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -135,7 +139,8 @@ class TaskWatcher(GraphCallbackHandler):
             execution.graph.interrupted = True
             # A handler need not run again: its node may succeed when the run is resumed.
             is_handler = any(level.path.startswith(HANDLER) for level in execution.task.position)
-            if execution.run_id == run_id and execution.graph.resumable and not is_handler:
+            must_continue = execution.graph.resumable and not (is_handler or execution.task.is_left_over)
+            if execution.run_id == run_id and must_continue:
                 self._memo.unfinished.task_paused(execution.task.position, execution.speaker.agent.path)
         elif is_failure(error):
             self._note_failure(run_id)
@@ -173,6 +178,7 @@ class TaskWatcher(GraphCallbackHandler):
         self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
         self._within[run_id], self._parents[run_id] = self._within.get(parent_run_id), parent_run_id
+        self._find_counters()
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
@@ -201,6 +207,7 @@ class TaskWatcher(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         execution = self._within.get(parent_run_id)
+        self._find_counters()
         # LangChain marks the calls that its middleware makes for itself, as for a summary.
         if execution is None or "lc_source" in (metadata or {}):
             return
@@ -285,19 +292,12 @@ class TaskWatcher(GraphCallbackHandler):
     ) -> _Execution:
         node, step, outer = metadata["langgraph_node"], metadata["langgraph_step"], self._within[parent_id]
         earlier = self._executions.get(task_id)
-        if earlier is None and not self._memo.can_resume(task_id):
-            self._stop(
-                f"{node} can't be resumed: it ran a @task or a subgraph after a failure, and LangGraph could now mix "
-                "up their results. Retry or handle such failures inside the @task or the subgraph"
-            )
-        path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
-        if is_error_handler(metadata):
-            # One handler can serve several nodes.
-            path = f"{HANDLER}{[*metadata['langgraph_path']]}"
+        path = path_of(metadata)
         if outer and is_called(metadata):
-            graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
-            outer.task.on_failure.append((run_id, partial(self._memo.task_failed, position)))
-            self._start_child(outer, path, run_id)
+            level = Level(CALLED, 0, path)
+            graph, position = outer.graph, (*outer.task.position, level)
+            self._find_counters()
+            outer.children.task_started(cast("Child", level.child))
             names = (*outer.path, node)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
@@ -307,10 +307,7 @@ class TaskWatcher(GraphCallbackHandler):
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         if earlier:
-            self._check_retry(earlier)
             earlier.task.is_retried = True
-            # A retry continues the count of the children, so those of the earlier attempts are passed over too.
-            self._memo.child_failed(task_id, "earlier attempts")
         self._memo.task_started(position, retried=earlier is not None)
         speaker = Speaker(Agent("/".join(names), agent_in(metadata) or ""), position, graph)
         self._memo.unfinished.task_started(position)
@@ -324,18 +321,16 @@ class TaskWatcher(GraphCallbackHandler):
         self._tasks[task_id] = task = Task(
             position, resumable_id, _only_call(inputs), graph.messages, outer and outer.task
         )
-        first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
-        children = earlier.children if earlier else set[str]()
-        self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, first, children)
+        children = earlier.children if earlier else Children(task_id, self._transaction)
+        children.begin_attempt(task)
+        self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, children)
         return self._executions[task_id]
 
-    def _start_child(self, parent: _Execution, name: str, run_id: UUID | None) -> None:
-        """Register a ``@task`` or a subgraph. It counts as failed if it does, or any runnable or tool around it."""
-        parent.children.add(name)
-        if parent.has_failed_code:
-            self._check_retry(parent)
-        parent.task.on_failure.append((run_id, partial(self._memo.child_failed, parent.id, name)))
-        self._memo.child_started(parent.id, name)
+    def _find_counters(self) -> None:
+        """Let the running task's children be numbered. Only the callbacks for code within a task can see its counters."""
+        counters = Counters.of_running_task()
+        if counters and (execution := self._executions.get(counters.task_id)):
+            execution.children.number_with(counters)
 
     def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
@@ -345,9 +340,7 @@ class TaskWatcher(GraphCallbackHandler):
                 self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
             name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
         else:
-            name = str(number - outer.first_subgraph)
-            outer.subgraphs.append(number)
-            self._start_child(outer, name, run_id)
+            name = str(number)
         position = outer.task.position
         resumable = outer.graph.resumable and number is not None
         graph = self._graphs[run_id] = GraphRun(position, name, self._path_to(run_id), resumable)
@@ -356,17 +349,6 @@ class TaskWatcher(GraphCallbackHandler):
         self._memo.set_failed(position, name, failed=False)
         self._memo.running_graphs.add((position, name))
         return graph
-
-    def _check_retry(self, execution: _Execution) -> None:
-        """Stop the run if failed code may have got a child's stored result, which no callback shows.
-
-        A retry of that code would run the child again.
-        """
-        if self._memo.children_with_effects(execution.task.position) - execution.children:
-            self._stop(
-                f"{execution.path[-1]} can't be retried after it was resumed: LangGraph may run its finished @tasks "
-                "and subgraphs again. Move the code that failed into a @task or a node of its own"
-            )
 
     def _stop(self, reason: str) -> NoReturn:
         """Raise an error that the graph can't hide by handling it."""
@@ -379,7 +361,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
             self._memo.running_graphs.discard((graph.parent, graph.name))
             if is_failure(error) and not graph.name.startswith(DETACHED):
-                self._memo.child_failed(outer.id, graph.name)
+                outer.children.set_failed(Child("graph", int(graph.name)))
             # The interrupt of a graph with its own thread does not pause the graph around it.
             is_left_paused = graph.stopped and graph.name.startswith(DETACHED)
             if is_left_paused or not isinstance(error, GraphInterrupt):
@@ -404,14 +386,16 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _note_failure(self, run_id: UUID) -> None:
         """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
-        if (execution := self._within.get(run_id)) is None:
+        execution = self._within.get(run_id)
+        if execution is None or execution.task.is_left_over:
+            # After a timeout, the failure of an attempt may be reported when the next one has begun.
             return
         if execution.run_id == run_id:
             self._memo.task_failed(execution.task.position)
-            if (own := execution.task.position[-1]).graph == CALLED and (caller := self._within[self._parents[run_id]]):
-                self._memo.child_failed(caller.id, own.path)
+            own = execution.task.position[-1]
+            if own.graph == CALLED and (caller := self._within[self._parents[run_id]]):
+                caller.children.set_failed(cast("Child", own.child))
             return
-        execution.has_failed_code = True
         for inner, release in execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()

@@ -203,8 +203,10 @@ class Thread:
     def _origin(self, saved: CheckpointTuple, stamp: Stamp, edits: list[CheckpointTuple]) -> Origin:
         line = [*edits, saved]
         newest_first = [pending_interrupts(each) for each in line]
+        # A run from an older checkpoint begins with a copy of it, and may have paused before it has written another.
+        of_forks = [each.metadata.get(STAMP) for each in edits if each.metadata.get("source") == "fork"]
         return Origin(
-            stamp=stamp,
+            stamp=next(map(_parsed, filter(None, of_forks)), stamp),
             config=saved.config,
             step=saved.metadata.get("step", -1),
             edits=len(edits),
@@ -466,6 +468,9 @@ def _has_made_all(progress: Progress) -> bool:
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
     transaction.remote, remote.started = remote, True
     transaction.memo.load(progress)
+    for run in () if progress.paused else transaction.memo.paused:
+        # A run has resumed it, and has crashed before it could tell which of the paused tasks have gone on.
+        transaction.memo.unfinished.dismiss_waiting(run)
     if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
         await remote.hold()
     transaction.continue_for(progress.principal)

@@ -6,8 +6,9 @@ Every way to run a graph leads through ``stream`` or ``astream``. So a subclass 
 and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar, cast
@@ -34,7 +35,7 @@ from countermand.agents.graphs.deliveries import KeptResults, Result, Start
 from countermand.agents.graphs.run import Run
 from countermand.agents.graphs.tasks import MAY_CONTINUE
 from countermand.agents.graphs.threads import WRITER, Thread
-from countermand.saga.model.errors import SagaFailed, SagaRolledBack
+from countermand.saga.model.errors import CountermandError, SagaFailed, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
@@ -188,11 +189,18 @@ class _Stream:
             error = raised
         except BaseException as stop:
             if run.transaction.engine.running:
-                await AsyncCaller(submit, partial(run.end, stop)).wait()
+                await AsyncCaller(submit, partial(run.end, stop)).wait_for_cleanup()
             raise
-        async with aclosing(self._ashown(ending := AsyncCaller(submit, partial(run.end, error)))) as chunks:
-            async for chunk in chunks:
-                yield chunk
+        ending = AsyncCaller(submit, partial(run.end, error))
+        try:
+            async with aclosing(self._ashown(ending)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        except asyncio.CancelledError:
+            # The saga ends in any case. The caller may close its checkpointer or its loop as soon as this returns.
+            with suppress(CountermandError):
+                await ending.wait_for_cleanup()
+            raise
         for chunk in self._conclude(run, ending.outcome.result(), error):
             yield chunk
 
@@ -257,6 +265,8 @@ class _Stream:
     def _conclude(self, run: Run, finished: Finished | None, error: Exception | None) -> Iterator[object]:
         """Raise the error with which the run ends, or yield the chunks that report its rollback."""
         self._ended += [finished] if finished else []
+        if error is not None and finished is not None and finished.paused and finished.report is not None:
+            error.add_note(f"Saga {finished.report.id} is still open, and waits for its run to be resumed.")
         if finished is None or finished.report is None or not finished.notice:
             if failure := error or (finished and finished.failure):
                 raise failure

@@ -245,6 +245,9 @@ class _Run:
         if given.client > 1:
             transaction.memo.load(await self._saga.query(GraphTurn.progress))
             transaction.memo.paused.clear()
+            if given.checkpoint is None:
+                # The lost run may have taken the paused tasks to their end, and has not told its saga.
+                transaction.memo.unfinished.dismiss_waiting(self._served.name)
         error = await self._stream(first)
         state = transaction.state
         if self._served.is_lost or not (isinstance(state, Finished) and (state.paused or state.report)):

@@ -109,7 +109,7 @@ class TransactionBlock:
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
             finish = partial(self._transaction.finish, error if is_failure(error) else None)
-            _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait(), error)
+            _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait_for_cleanup(), error)
 
     def _leave(self, error: BaseException | None) -> bool:
         """Restore the enclosing scope. Return True if this is the outermost block, which must end the transaction."""

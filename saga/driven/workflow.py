@@ -280,13 +280,19 @@ class ApplicationSaga:
 
     @workflow.update(name="countermand.resume")
     async def resume(self) -> Progress:
-        """Hand the transaction to a client, once the calls of the previous one have their outcomes."""
-        self._lease, self._paused = self._start.lease, False
+        """Hand the transaction to a client, once the calls of the previous one have their outcomes.
+
+        The result says whether it was ``paused`` until now. If it was not, the previous client is gone.
+        """
+        was_paused = self._paused
+        self._lease = self._start.lease
+        self._paused = False
         self.renew()
         await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
         if self._is_over():
             await asyncio.shield(self._ended)
-        progress, self._awaits_message = self.progress(), False
+        progress = self.progress().model_copy(update={"paused": was_paused})
+        self._awaits_message = False
         return progress
 
     @workflow.query(name="countermand.progress")

@@ -22,6 +22,7 @@ from datetime import timedelta
 from typing import Any
 
 from temporalio.exceptions import ApplicationError, TemporalError
+from typing_extensions import override
 
 from countermand.saga.model.reports import Cause, SagaReport, SagaState
 from countermand.saga.model.wording import NOT_AVAILABLE
@@ -29,6 +30,15 @@ from countermand.saga.model.wording import NOT_AVAILABLE
 
 class CountermandError(Exception):
     """The base class of Countermand's errors."""
+
+    @override
+    def __reduce__(self) -> tuple[object, ...]:
+        # Checkpointers and task queues copy errors. By default, a copy calls the constructor with the error's text.
+        return _without_constructor, (type(self), self.args), vars(self)
+
+
+def _without_constructor(kind: type[CountermandError], args: tuple[object, ...]) -> CountermandError:
+    return kind.__new__(kind, *args)
 
 
 class ToolError(CountermandError):

@@ -20,7 +20,9 @@ from typing_extensions import override
 from countermand import compensable
 from countermand.saga.audit.keys import create_development_key
 from countermand.settings import Settings
+from tests.support.temporal.connection import simulated_host
 
+NO_REDIS = "redis://127.0.0.1:1"
 GO: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
 NAMES_SUBAGENTS = version("langgraph") not in {"1.2.0", "1.2.1", "1.2.2", "1.2.3"}
@@ -31,6 +33,12 @@ def settings_for(client: Client, folder: Path) -> Settings:
     create_development_key(folder)
     host = client.service_client.config.target_host
     return Settings(temporal_host=host, namespace=client.namespace, state_folder=folder)
+
+
+def simulated_settings(folder: Path) -> Settings:
+    """The settings of an application without a cache, in a new namespace of the simulated server."""
+    create_development_key(folder)
+    return Settings(temporal_host=simulated_host(), namespace=uuid.uuid4().hex, state_folder=folder, redis_url=NO_REDIS)
 
 
 class Scripted(BaseChatModel):

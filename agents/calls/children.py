@@ -1,0 +1,165 @@
+"""Numbers the ``@task``s and subgraphs that a task runs, so that none of them gets the stored result of another.
+
+LangGraph stores the result of such a *child* under its number, and counts on after a failure. A resumed task counts
+from 0 again, and the failure may not happen again::
+
+                         plan    (error, retry)    plan    interrupt()    book
+    first run              0                         1        pause
+    resumed run            0                                                1      gets the result of plan
+
+The booking is skipped, and the run ends without an error. So after a failure, children are numbered in another
+*series*. The failure names the series, so a resumed task meets the same numbers only if it takes the same path::
+
+    first run              0                     1,000,000    pause
+    resumed run            0                                                1      runs
+
+Nothing has to be stored for this, so it also holds after a crash. A retry still runs all its children again, as it does
+without Countermand. A run without a failure keeps LangGraph's own numbers.
+
+One case remains. LangGraph shows a task's counters only to the callbacks of code within that task, and a stored
+``@task`` has no callback. So a resumed task may use stored results, fail, and be retried, all before its counters are
+found. Its first new ``@task`` is then *misnumbered*, and a later resume is stopped if it may have used that number.
+"""
+
+import threading
+import zlib
+from functools import partial
+
+from countermand.agents.calls.langgraph_internals import Counters, running_runnable
+from countermand.agents.calls.positions import SERIES_LENGTH, Child, ChildKind
+from countermand.agents.calls.step import Task
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.model.errors import CountermandError
+
+_KINDS: tuple[ChildKind, ...] = ("task", "graph")
+
+_FIRST_AFTER_FAILURE = 1000
+"""The series below this one are those of retries: a task's second attempt has series 1."""
+
+_NO_CHILD = Child("task", -1)
+"""Names a series that no failure has begun."""
+
+
+class Children:
+    """The children of one task, over all its attempts in this process. Any thread may use it.
+
+    It tells the memo which children the task reaches, and which it leaves behind.
+    """
+
+    def __init__(self, task_id: str, transaction: Transaction) -> None:
+        self._task_id = task_id
+        self._transaction = transaction
+        self._memo = transaction.memo
+        self._attempts: list[Task] = []
+        # By kind: the next number, once LangGraph's counters are replaced; and the failures since the last number.
+        self._next: dict[ChildKind, int] = {}
+        self._failed: dict[ChildKind, set[Child]] = {kind: set() for kind in _KINDS}
+        # The ``@task``s of series 0 that a retry has started, if its counters were found too late.
+        self._counted_on: set[int] | None = None
+        self._lock = threading.RLock()
+
+    def begin_attempt(self, attempt: Task) -> None:
+        """Record that the task starts, or is retried."""
+        with self._lock:
+            self._attempts.append(attempt)
+            for kind in self._next:
+                self._next[kind] = self._first_of_attempt
+            for failed in self._failed.values():
+                failed.clear()
+
+    def number_with(self, counters: Counters) -> None:
+        """Replace LangGraph's counters, unless that is done. This is in time for any subgraph, but for no ``@task``."""
+        with self._lock:
+            if self._next:
+                return
+            self._next = {kind: counters.replace(kind, partial(self._draw, kind)) for kind in _KINDS}
+            drawn = self._next["task"]
+            if drawn > self._memo.misnumbered.get(self._task_id, drawn):
+                self._stop_misnumbered()
+            if len(self._attempts) == 1:
+                for number in range(drawn):
+                    self._reach(Child("task", number))
+                return
+            self._next["graph"] = self._first_of_attempt
+            if drawn:
+                # An earlier attempt may have used stored results, and this one has then counted on from those.
+                self._counted_on = set()
+                self._failed["task"].add(_NO_CHILD)
+            else:
+                self._next["task"] = self._first_of_attempt
+
+    def task_started(self, child: Child) -> None:
+        """Record that a ``@task`` starts. If that is its own retry, its parent has not seen it fail."""
+        with self._lock:
+            for failed in self._failed.values():
+                failed.discard(child)
+            if self._counted_on is None or child.series != 0:
+                return
+            self._counted_on.add(child.number)
+            self._memo.misnumbered[self._task_id] = min(self._counted_on)
+            if 0 in self._counted_on:
+                # No earlier attempt has taken a number after all.
+                del self._memo.misnumbered[self._task_id]
+
+    def parent_returned(self) -> None:
+        """Record that the task has returned."""
+        if not self._next and self._task_id in self._memo.misnumbered:
+            self._stop_misnumbered()
+
+    def set_failed(self, child: Child) -> None:
+        """Record that a child has failed, so that the next children get a new series."""
+        with self._lock:
+            for failed in self._failed.values():
+                failed.add(child)
+
+    @property
+    def _first_of_attempt(self) -> int:
+        return (len(self._attempts) - 1) * SERIES_LENGTH
+
+    def _draw(self, kind: ChildKind) -> int:
+        """Give LangGraph the number of the child that the task is about to run."""
+        with self._lock:
+            if kind == "task" and self._next[kind] == self._memo.misnumbered.get(self._task_id):
+                self._failed[kind].add(_NO_CHILD)
+            if self._failed[kind]:
+                self._begin_series(kind)
+            child = Child(kind, self._next[kind])
+            self._next[kind] += 1
+            self._attempts[-1].on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
+            self._reach(child)
+            return child.number
+
+    def _begin_series(self, kind: ChildKind) -> None:
+        unused = Child(kind, self._next[kind])
+        # With the unused number in its name, a series also tells how many children had begun before the failure.
+        name = repr([unused, *sorted(self._failed[kind])])
+        series = _FIRST_AFTER_FAILURE + zlib.crc32(name.encode())
+        self._next[kind] = series * SERIES_LENGTH + unused.place
+        self._failed[kind].clear()
+        # Before a pause, the task may have gone on from here without this failure.
+        position = self._attempts[-1].position
+        self._memo.leave_children(position, lambda child: child.kind == kind and child.place >= unused.place)
+
+    def _fail_from_outside(self, child: Child) -> None:
+        """Record that a runnable or a tool has failed after it has run a child. Its retry runs the child again."""
+        self.set_failed(child)
+        self._memo.child_failed(self._attempts[-1].position, child)
+
+    def _stop_misnumbered(self) -> None:
+        node = self._attempts[-1].position[-1].path.partition("[")[0]
+        self._transaction.fail(
+            CountermandError(
+                f"{node} was resumed, retried and resumed again, and LangGraph may have mixed up the results of its "
+                "@tasks: move the code that failed into a @task of its own"
+            )
+        )
+
+    def _reach(self, child: Child) -> None:
+        attempt = self._attempts[-1]
+        if not attempt.is_left_over and (shared := self._memo.child_reached(attempt.position, child)):
+            self._transaction.fail(
+                CountermandError(
+                    f"two parts of the run count on one call of {shared.shown}: one has made it before a failure, and "
+                    "the other was taken for its retry. Give each of the two calls an argument of its own"
+                )
+            )

@@ -1,0 +1,200 @@
+"""Draws a case from a seed.
+
+Each seed uses only some of the features, so that small programs combine those in many ways. See "Swarm Testing" by
+Groce and others (2012).
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import count
+from random import Random
+from typing import TypeVar, cast
+
+from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
+
+T = TypeVar("T")
+
+_SHAPES = ((0.2, 1, 4), (0.35, 1, 4), (0.35, 2, 6), (0.6, 3, 10))
+"""The share of the rare features that a program may use, how deep its children nest, and its most calls."""
+
+_COMMON = (Kind.ASK, Option.RETRY)
+_RARE = (
+    *(Kind.TASK, Kind.GATHER, Kind.REPEAT, Kind.FALLBACK, Kind.GRAPH, Kind.AGENT, Kind.DELEGATE),
+    *(Option.WITH_RETRY, Option.OWN_LOOP, Option.OWN_THREAD, Option.CACHE, Option.TIMEOUT, Option.GOTO),
+    *(Option.HANDLER, Option.OTHER_HANDLER, Option.BREAKPOINT, Option.REVIEW, "pay", "mail", "notify"),
+)
+_CONCURRENT = (Kind.PARALLEL, Kind.SEND, Kind.LOOP)
+"""Half of all programs may use each of these."""
+
+_NESTING = {Kind.GRAPH, Kind.AGENT, Kind.TASK, Kind.FALLBACK, Kind.DELEGATE, Kind.ENTRYPOINT}
+_STAGED = {Kind.GRAPH, Kind.BRANCH, Kind.LOOP, Kind.SEND}
+_RECOVERS = {Option.RETRY, Option.WITH_RETRY, Option.OWN_LOOP, Option.HANDLER, Option.OTHER_HANDLER}
+
+_STATEMENTS = {
+    Kind.CALL: 6, Kind.ASK: 2, Kind.TASK: 3, Kind.GATHER: 2, Kind.REPEAT: 1, Kind.FALLBACK: 1, Kind.GRAPH: 3, Kind.AGENT: 2
+}  # fmt: skip
+_STAGES = {Kind.NODE: 7, Kind.PARALLEL: 3, Kind.SEND: 2, Kind.LOOP: 3, Kind.GRAPH: 2, Kind.AGENT: 1}
+
+_BODIES: Mapping[Kind, tuple[int, int, Mapping[Kind, int]]] = {
+    **dict.fromkeys((Kind.NODE, Kind.TASK, Kind.DELEGATE, Kind.ENTRYPOINT), (1, 3, _STATEMENTS)),
+    **dict.fromkeys((Kind.REPEAT, Kind.FALLBACK), (1, 2, _STATEMENTS)),
+    **dict.fromkeys((Kind.GRAPH, Kind.BRANCH, Kind.LOOP), (1, 2, _STAGES)),
+    Kind.GATHER: (2, 3, {Kind.TASK: 1}),
+    Kind.PARALLEL: (2, 3, {Kind.BRANCH: 1}),
+    Kind.SEND: (1, 1, {Kind.NODE: 3, Kind.GRAPH: 1}),
+    Kind.AGENT: (1, 3, {Kind.TURN: 1}),
+    Kind.TURN: (1, 2, {Kind.CALL: 3, Kind.DELEGATE: 2}),
+}
+"""By kind: the fewest and the most parts of its body, and the weights of their kinds."""
+
+_TOOLS: Mapping[Tool, int] = {"book": 5, "hold": 4, "pay": 2, "mail": 2, "notify": 2}
+
+
+def generate(seed: int, *, is_served: bool = False) -> Case:
+    """The case of a seed."""
+    draw = Random(seed)  # noqa: S311 - not a secret
+    is_async = draw.random() < 0.5
+    program = _Programs(draw, is_async=is_async).program()
+    user = _user(draw, program, User(is_served=is_served, is_async=is_async))
+    return Case(program, user, tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3)))))
+
+
+def _pick(draw: Random, weights: Mapping[T, float]) -> T:
+    return draw.choices([*weights], [*weights.values()])[0]
+
+
+class _TooLarge(Exception):
+    """A program has more parts than a reader would want to see."""
+
+
+class _Programs:
+    """Draws programs from one subset of the features."""
+
+    def __init__(self, draw: Random, *, is_async: bool) -> None:
+        self._draw = draw
+        share, self._depth, self._most_calls = draw.choice(_SHAPES)
+        self._unused: set[str] = set() if is_async else {Option.TIMEOUT}
+        for features, chance in ((_RARE, share), (_CONCURRENT, 0.5), (_COMMON, 0.8)):
+            self._unused |= {feature for feature in features if draw.random() > chance}
+        self._ids = count(1)
+
+    def program(self) -> Part:
+        """A program that makes at least one call, and not too many."""
+        kind = self._draw.choice((Kind.GRAPH, Kind.GRAPH, Kind.GRAPH, Kind.ENTRYPOINT, Kind.AGENT))
+        if kind is Kind.ENTRYPOINT:
+            self._unused.discard(Kind.TASK)
+        while True:
+            self._ids = count(1)
+            try:
+                program = self._part(kind, None, self._depth + 1)
+            except _TooLarge:
+                continue
+            if 1 <= program.size <= self._most_calls:
+                return program
+
+    def _part(self, kind: Kind, within: Kind | None, depth: int) -> Part:
+        draw = self._draw
+        part = Part(kind, next(self._ids))
+        if part.id > 6 * self._most_calls:
+            raise _TooLarge
+        if kind is Kind.CALL:
+            tools = {tool: weight for tool, weight in _TOOLS.items() if tool not in self._unused}
+            # Equal calls are frequent, since they are the hard ones.
+            part = replace(part, tool=cast("Tool", _pick(draw, tools)), item=draw.choice("aabcdefg"))
+        elif kind is not Kind.ASK:
+            part = replace(part, body=self._body(kind, depth - (kind in _NESTING)))
+        if kind in {Kind.REPEAT, Kind.LOOP, Kind.SEND}:
+            part = replace(part, times=draw.choice((2, 2, 3)))
+        chances = _chances_of_options(part, within).items()
+        options = {option for option, chance in chances if option not in self._unused and draw.random() < chance}
+        if Option.HANDLER in options:
+            options.discard(Option.OTHER_HANDLER)
+        return replace(part, options=frozenset(options))
+
+    def _body(self, kind: Kind, depth: int) -> tuple[Part, ...]:
+        fewest, most, weights = _BODIES[kind]
+        if len(weights) > 1:
+            too_deep = set[str]() if depth else {*_NESTING, Kind.GATHER}
+            weights = {each: weight for each, weight in weights.items() if each not in self._unused | too_deep}
+        length = self._draw.randint(fewest, most)
+        return tuple(self._part(_pick(self._draw, weights), kind, depth) for _ in range(length))
+
+
+def _chances_of_options(part: Part, within: Kind | None) -> Mapping[Option, float]:
+    is_invoked = within is not None and within not in _STAGED
+    invoked = {Option.WITH_RETRY: 0.4, Option.OWN_LOOP: 0.5} if is_invoked else {}
+    chances: Mapping[Kind, Mapping[Option, float]] = {
+        Kind.CALL: {Option.VARIES: 0.5, Option.CHAINED: 0.15 * (within is not Kind.TURN)},
+        Kind.NODE: {
+            **{Option.RETRY: 0.6, Option.HANDLER: 0.4, Option.OTHER_HANDLER: 0.4, Option.CACHE: 0.5},
+            **{Option.TIMEOUT: 0.6, Option.GOTO: 0.5, Option.BREAKPOINT: 0.3},
+        },
+        Kind.TASK: {Option.RETRY: 0.5, Option.OWN_LOOP: 0.5 * (within is not Kind.GATHER), Option.CACHE: 0.4},
+        Kind.GRAPH: {
+            Option.RETRY: 0.4 * (within in _STAGED),
+            # Its questions would not reach the user.
+            Option.OWN_THREAD: 0.6 * (is_invoked and not part.pauses),
+            **invoked,
+        },
+        Kind.AGENT: {Option.RETRY: 0.7, Option.REVIEW: 0.8, Option.PERSISTS: 0.5, **invoked},
+        Kind.ENTRYPOINT: {Option.RETRY: 0.5},
+        Kind.SEND: {Option.IDENTICAL: 0.4},
+    }
+    return chances.get(part.kind, {})
+
+
+def _user(draw: Random, program: Part, user: User) -> User:
+    user = replace(user, choice=draw.randrange(100))
+    if program.kind is not Kind.AGENT and draw.random() < 0.08:
+        return replace(user, keeps_open=True)
+    if user.is_served:
+        return replace(user, has_key=draw.random() < 0.15, sequel=draw.choice(("nothing", "nothing", "message")))
+    user = replace(user, has_key=draw.random() < 0.15, cancels_by=draw.choice(("asyncio", "anyio")))
+    if not program.pauses and draw.random() < 0.2:
+        return replace(user, durability=None)
+    kinds = {part.kind for part, _ in program.walk()}
+    # An update drops the tasks of a ``Send`` or of parallel branches, and so changes what the program means.
+    is_sequence = program.kind is Kind.GRAPH and all(_is_plain_stage(stage) for stage in program.body)
+    return replace(
+        user,
+        durability=draw.choice(("async", "async", "sync", "exit")),
+        # LangGraph may show only one question of parallel ``@task``s, and then refuses an answer without an id.
+        answers=_pick(draw, {"all": 4, "one": 2, "bare": 3 * (Kind.GATHER not in kinds)}),
+        at_pause=_pick(draw, {"nothing": 6, "no answer": 1, "rejected input": 1, "update": 4 * is_sequence, "release": 1}),
+        sequel=_pick(draw, {"nothing": 10, "message": 1, "replay": 2, "edit": 1}),
+        on_fork=draw.choice(("tell", "tell", "undo")),
+    )
+
+
+def _is_plain_stage(stage: Part) -> bool:
+    return stage.kind not in _CONCURRENT and not stage.options & {Option.GOTO, Option.HANDLER, Option.OTHER_HANDLER}
+
+
+def _fault(draw: Random, program: Part, user: User) -> Fault:
+    places = [(part, above) for part, above in program.walk() if part.kind in {Kind.CALL, Kind.ASK, Kind.TURN, Kind.TASK}]
+    guarded = [part for part, above in places if any(each.options & _RECOVERS for each in above)]
+    timed = [part for part, above in places if any(Option.TIMEOUT in each.options for each in above)]
+    weights = {
+        Trouble.ERROR: 12 if guarded else 1,
+        Trouble.CRASH: 4 * (user.durability is not None),
+        Trouble.DELAY: 2,
+        Trouble.STALL: 8 * bool(timed),
+        Trouble.CANCEL: 1.5 * (user.is_async or user.is_served),
+        Trouble.REFUSAL: 1.5,
+        Trouble.LOST_ANSWER: 1,
+        Trouble.LOST_REQUEST: 0.5,
+    }
+    trouble = _pick(draw, weights)
+    may_be_anywhere = trouble in {Trouble.DELAY, Trouble.STALL, Trouble.CANCEL}
+    if trouble not in {Trouble.ERROR, Trouble.CRASH} and not (may_be_anywhere and draw.random() < 0.5):
+        return Fault(trouble, PROVIDER, draw.randint(1, program.size))
+    parts = [part for part, _ in places]
+    if trouble is Trouble.STALL:
+        parts = timed
+    elif trouble is Trouble.ERROR and guarded and draw.random() < 0.95:
+        parts = guarded
+    part = draw.choice(parts)
+    side = "before" if part.kind is Kind.TURN else draw.choice(("before", "after", "after"))
+    visit = draw.choice((1, 1, 2)) if program.pauses or user.sequel != "nothing" else 1
+    loses_writes = trouble is Trouble.CRASH and user.durability == "async" and not user.is_served
+    return Fault(trouble, f"{side} {part.id}", visit, draw.randint(0, 4) * loses_writes)

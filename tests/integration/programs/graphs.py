@@ -1,0 +1,408 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownLambdaType=false
+"""Builds the LangGraph graph of a program. Its code has a site for faults before and after each statement.
+
+The code is written once, as coroutines. In a sync program they never suspend, so ``at_once`` can run them.
+"""
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import takewhile
+from typing import Annotated, Any, Protocol, TypedDict, TypeVar
+
+from langchain.agents import create_agent, middleware
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.tools import BaseTool, StructuredTool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import NodeTimeoutError
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, StateGraph, add_messages
+from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
+from typing_extensions import override
+
+from countermand.agents.graphs.builtin_tools import commit_transaction
+from countermand.testing import OfflineModel
+from tests.integration.programs.case import Case, Kind, Option, Part, Tool
+from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of
+from tests.integration.programs.world import NODE_TIMEOUT, Transient, World, new_receipt
+
+T = TypeVar("T")
+
+FIRST_MESSAGE = "m"
+
+TRANSIENT = (Transient, NodeTimeoutError)
+_ATTEMPTS = 5
+_RETRY = RetryPolicy(initial_interval=0.001, jitter=False, max_attempts=_ATTEMPTS, retry_on=TRANSIENT)
+
+
+class WrongAnswer(ValueError):
+    """A question has got the answer to another one."""
+
+
+class _AlwaysFails(ValueError):
+    """Ends the first ``@task`` of a ``FALLBACK``."""
+
+
+class Process(Protocol):
+    """The process in which a graph runs."""
+
+    async def reach(self, site: str) -> None:
+        """Let the fault at a site strike."""
+
+    async def stop_if_dead(self) -> None:
+        """Don't return if the process has crashed."""
+
+
+class Output(TypedDict):
+    """What a graph returns."""
+
+    messages: Annotated[list[Any], add_messages]
+    receipts: Annotated[list[str], lambda old, new: sorted({*old, *new})]
+
+
+class State(Output, total=False):
+    """The state of a graph. ``sent`` and ``rounds`` are parts of the tag, and ``note`` is for an update."""
+
+    sent: str
+    rounds: Annotated[dict[str, int], lambda old, new: old | new]
+    note: str
+
+
+def at_once(coroutine: Coroutine[object, object, T]) -> T:
+    """Run a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise AssertionError("a sync program has suspended")
+
+
+def receipts_in(state: Mapping[str, Any]) -> list[str]:
+    """The receipts that a graph's code and its agents have got."""
+    answers = [each for each in state.get("messages", ()) if isinstance(each, ToolMessage) and each.status != "error"]
+    found = [*state.get("receipts", ()), *(word for answer in answers for word in answer.text.split())]
+    return [receipt for receipt in found if "#" in receipt]
+
+
+def _said(messages: Sequence[Any]) -> str:
+    return [each.text for each in convert_to_messages(messages) if isinstance(each, HumanMessage)][-1]
+
+
+class _Model(OfflineModel):
+    """Gives the answers of an agent's turns, with new ids each time. The text of an answer is its turn's number."""
+
+    program: Part
+    account: str
+
+    @override
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        results: list[Any] = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(messages))]
+        last: Any = messages[-len(results) - 1]
+        refused = {result.tool_call_id for result in results if result.status == "error"}
+        # It gives up after two more tries.
+        again = [call | {"id": f"{call['id']}."} for call in last.tool_calls if call["id"] in refused] if refused else []
+        if again and Option.PERSISTS in self.program.options and not again[0]["id"].endswith("..."):
+            return AIMessage(last.text, tool_calls=again)
+        number = int(last.text) + 1 if results else 0
+        parts = [part for turn in self.program.body[number : number + 1] for part in turn.body]
+        return AIMessage(str(number), tool_calls=[self._call(part, _said(messages)) for part in parts])
+
+    def _call(self, part: Part, said: str) -> dict[str, object]:
+        call_id = f"{part.id}:{uuid.uuid4().hex}"
+        if part.kind is Kind.DELEGATE:
+            return {"name": f"delegate{part.id}", "args": {"tag": said}, "id": call_id}
+        return {"name": part.tool, "args": {"account": self.account, "item": item_of(part, said)}, "id": call_id}
+
+
+class Builder:
+    """Builds the graph of a case for one process.
+
+    Args:
+        case: The case.
+        world: Its provider.
+        process: Where the graph runs.
+        tools: Declared or undeclared ones.
+        renamed: The id of the stage whose node has a new name, if a release has renamed one.
+    """
+
+    def __init__(
+        self, case: Case, world: World, process: Process, tools: Mapping[Tool, BaseTool], renamed: int | None = None
+    ) -> None:
+        self._case = case
+        self._is_async = case.user.is_async
+        self._world = world
+        self._process = process
+        self._tools = tools
+        self._renamed = renamed
+        self._invoked: dict[int, Any] = {}
+
+    def build(self, **options: Any) -> Any:
+        """The program's graph. The options are those of ``compile``."""
+        program = self._case.program
+        if program.kind is Kind.ENTRYPOINT:
+            return entrypoint(**options, retry_policy=self._policies(program)["retry_policy"])(self._whole(program))
+        return self._agent(program, **options) if program.kind is Kind.AGENT else self._graph(program, (), **options)
+
+    def name_of(self, stage: Part) -> str:
+        """The name of a stage's node."""
+        return f"{stage.kind}{stage.id}" + "_renamed" * (stage.id == self._renamed)
+
+    # Code.
+
+    async def _run(self, body: Sequence[Part], tag: str) -> list[str]:
+        receipts: list[str] = []
+        last = ""
+        for part in body:
+            if part.kind is Kind.CALL:
+                last = await self._between_sites(part.id, partial(self._call, part.tool, item_of(part, tag, last)))
+                receipts.append(last)
+            else:
+                receipts += await self._between_sites(part.id, partial(self._try, part, tag))
+        return receipts
+
+    async def _between_sites(self, part_id: int, work: Callable[[], Awaitable[T]]) -> T:
+        await self._process.reach(f"before {part_id}")
+        try:
+            result = await work()
+        finally:
+            await self._process.stop_if_dead()
+        await self._process.reach(f"after {part_id}")
+        return result
+
+    async def _call(self, tool: Tool, item: str) -> str:
+        with self._world.calling():
+            receipt = await self._invoke(self._tools[tool], {"account": self._world.account, "item": item})
+        return QUEUED if tool == "notify" else receipt
+
+    async def _try(self, part: Part, tag: str) -> list[str]:
+        for _ in range(_ATTEMPTS - 1 if Option.OWN_LOOP in part.options else 0):
+            with suppress(*TRANSIENT):
+                return await self._statement(part, tag)
+        return await self._statement(part, tag)
+
+    async def _statement(self, part: Part, tag: str) -> list[str]:
+        match part.kind:
+            case Kind.ASK:
+                question = f"question {part.id}"
+                if (answer := interrupt(question)) != question:
+                    raise WrongAnswer(f"{question} has got the answer {answer!r}")
+                return []
+            case Kind.REPEAT:
+                return [each for number in range(part.times) for each in await self._run(part.body, f"{tag}{number}")]
+            case Kind.TASK | Kind.GATHER:
+                tasks = part.body if part.kind is Kind.GATHER else [part]
+                return await self._results([self._task(each)(tag) for each in tasks])
+            case Kind.FALLBACK:
+                with suppress(_AlwaysFails):
+                    await self._results([self._task(part, fails=True)(tag)])
+                return await self._results([self._task(part)(tag)])
+            case _:
+                return await self._invoke_graph(part, tag)
+
+    def _task(self, part: Part, *, fails: bool = False) -> Any:
+        """All ``@task``s have one name, as if they were one function. Only so can LangGraph mix up their results."""
+
+        async def code(tag: str) -> list[str]:
+            receipts = await self._run(part.body, tag)
+            if fails:
+                raise _AlwaysFails
+            return receipts
+
+        policies: Any = self._policies(part)
+        return task(name="work", **policies)(self._function(code))
+
+    async def _results(self, futures: Sequence[Any]) -> list[str]:
+        results = await asyncio.gather(*futures) if self._is_async else [future.result() for future in futures]
+        return [receipt for receipts in results for receipt in receipts]
+
+    async def _invoke_graph(self, part: Part, tag: str) -> list[str]:
+        has_thread = Option.OWN_THREAD in part.options
+        if part.id not in self._invoked:
+            saver = InMemorySaver() if has_thread else None
+            is_agent = part.kind is Kind.AGENT
+            self._invoked[part.id] = self._agent(part) if is_agent else self._graph(part, (), checkpointer=saver)
+        graph = self._invoked[part.id]
+        if Option.WITH_RETRY in part.options and not has_thread:
+            graph = graph.with_retry(
+                retry_if_exception_type=TRANSIENT, wait_exponential_jitter=False, stop_after_attempt=_ATTEMPTS
+            )
+        config = {"configurable": {"thread_id": uuid.uuid4().hex}} if has_thread else None
+        return receipts_in(await self._invoke(graph, {"messages": [f"job {part.id}", tag]}, config))
+
+    async def _invoke(self, runnable: Any, *given: object) -> Any:
+        return await runnable.ainvoke(*given) if self._is_async else runnable.invoke(*given)
+
+    def _function(self, code: Callable[[Any], Coroutine[object, object, Any]]) -> Any:
+        """Code as a function of one argument, async or not as the program is."""
+
+        async def asynchronous(state: dict[str, Any]) -> object:
+            return await code(state)
+
+        def sync(state: dict[str, Any]) -> object:
+            return at_once(code(state))
+
+        return asynchronous if self._is_async else sync
+
+    def _policies(self, part: Part) -> dict[str, object]:
+        cached = CachePolicy(key_func=lambda given: repr([part.id, given]))
+        return {
+            "retry_policy": _RETRY if Option.RETRY in part.options else None,
+            "cache_policy": cached if Option.CACHE in part.options else None,
+            "timeout": NODE_TIMEOUT if Option.TIMEOUT in part.options and self._is_async else None,
+        }
+
+    def _whole(self, program: Part) -> Any:
+        async def code(state: State) -> Output:
+            receipts = await self._run(program.body, _said(state["messages"]))
+            await self._commit_if_last(state)
+            return {"messages": [AIMessage("Done.")], "receipts": receipts}
+
+        return self._function(code)
+
+    async def _commit_if_last(self, state: State) -> None:
+        """With ``keep_open``, the second message commits."""
+        is_declared = self._tools["book"].metadata is not None
+        if self._case.user.keeps_open and is_declared and _said(state["messages"]) != FIRST_MESSAGE:
+            await self._invoke(commit_transaction, {})
+
+    # Graphs.
+
+    def _graph(self, part: Part, loops: tuple[Part, ...], **options: Any) -> Any:
+        """A graph, within some loops of the graphs that have it as a node."""
+        builder = StateGraph(State, output_schema=Output)
+        stops: list[str] = []
+        last = self._wire(builder, part.body, START, loops, stops)
+        if part is self._case.program and self._case.user.keeps_open:
+            builder.add_node("commit", self._function(self._commit_if_last)).add_edge(last, "commit")
+        return builder.compile(interrupt_before=stops, **options)
+
+    def _wire(self, builder: Any, stages: Sequence[Part], last: str, loops: tuple[Part, ...], stops: list[str]) -> str:
+        """Add stages after the node ``last``, and return the name of the new last one."""
+        for stage in stages:
+            name = self.name_of(stage)
+            if stage.kind is Kind.PARALLEL:
+                ends = [self._wire(builder, branch.body, last, loops, stops) for branch in stage.body]
+                builder.add_node(name, _nothing).add_edge(ends, name)
+                last = name
+            elif stage.kind is Kind.SEND:
+                target = self.name_of(stage.body[0])
+                end = self._add_node(builder, stage.body[0], loops, stops)
+                builder.add_conditional_edges(last, partial(_sends, stage, target), [target])
+                builder.add_node(name, _nothing).add_edge(end, name)
+                last = name
+            elif stage.kind is Kind.LOOP:
+                builder.add_node(name, _nothing).add_edge(last, name)
+                end = self._wire(builder, stage.body, name, (*loops, stage), stops)
+                builder.add_node(f"{name}_count", partial(_count_round, stage)).add_edge(end, f"{name}_count")
+                last = f"{name}_end"
+                builder.add_node(last, _nothing)
+                builder.add_conditional_edges(f"{name}_count", partial(_goes_on, stage), {True: name, False: last})
+            else:
+                builder.add_edge(last, name)
+                last = self._add_node(builder, stage, loops, stops)
+        return last
+
+    def _add_node(self, builder: Any, stage: Part, loops: tuple[Part, ...], stops: list[str]) -> str:
+        """Add the node of a stage, and return the name of the node with which that stage ends."""
+        name = self.name_of(stage)
+        if Option.BREAKPOINT in stage.options:
+            stops.append(name)
+        if stage.kind is not Kind.NODE:
+            inner = self._agent(stage) if stage.kind is Kind.AGENT else self._graph(stage, loops)
+            builder.add_node(name, inner, **self._policies(stage))
+            return name
+        end = f"{stage.id}_end"
+        handler = None
+        if stage.options & {Option.HANDLER, Option.OTHER_HANDLER}:
+            handler = self._node(stage, loops, goto=end, does_other_work=Option.OTHER_HANDLER in stage.options)
+        code = self._node(stage, loops, goto=end if Option.GOTO in stage.options else "")
+        builder.add_node(name, code, error_handler=handler, input_schema=State, **self._policies(stage))
+        if handler is None and Option.GOTO not in stage.options:
+            return name
+        builder.add_node(end, _nothing)
+        if Option.GOTO not in stage.options:
+            builder.add_edge(name, end)
+        return end
+
+    def _node(self, node: Part, loops: tuple[Part, ...], *, goto: str, does_other_work: bool = False) -> Any:
+        async def code(state: State) -> object:
+            rounds = "".join(str(state.get("rounds", {}).get(str(loop.id), 0)) for loop in loops)
+            tag = _said(state["messages"]) + state.get("sent", "") + rounds
+            if does_other_work:
+                self._world.gave_up_work = True
+                receipt = await self._between_sites(node.id, partial(self._call, "book", other_item(node)))
+                receipts = [receipt, new_receipt(handled(node, tag))]
+            else:
+                receipts = await self._run(node.body, tag)
+            return Command(update={"receipts": receipts}, goto=goto) if goto else {"receipts": receipts}
+
+        return self._function(code)
+
+    # Agents.
+
+    def _agent(self, agent: Part, **options: Any) -> Any:
+        async def around_tool(request: Any, handler: Any) -> object:
+            call = request.tool_call
+
+            async def work() -> object:
+                with self._world.calling() if call["name"] in self._tools else nullcontext():
+                    return await handler(request)
+
+            return await self._between_sites(int(call["id"].partition(":")[0]), work)
+
+        async def around_model(request: Any, handler: Any) -> object:
+            response = await handler(request)
+            for turn in agent.body[int(response.result[0].text) :][:1]:
+                await self._process.reach(f"before {turn.id}")
+            return response
+
+        layers: list[Any] = []
+        if Option.RETRY in agent.options:
+            retries: Any = {"retry_on": TRANSIENT, "on_failure": "error", "initial_delay": 0, "max_retries": _ATTEMPTS}
+            layers += [middleware.ModelRetryMiddleware(**retries), middleware.ToolRetryMiddleware(**retries)]
+        layers.append(middleware.wrap_tool_call(name="tool_sites")(self._hook(around_tool)))
+        layers.append(middleware.wrap_model_call(name="model_sites")(self._hook(around_model)))
+        if Option.REVIEW in agent.options:
+            layers.append(middleware.HumanInTheLoopMiddleware({"hold": True}))
+        parts = [part for turn in agent.body for part in turn.body]
+        tools = {part.tool: self._tools[part.tool] for part in parts if part.kind is Kind.CALL}
+        delegates = [self._delegate(part) for part in parts if part.kind is Kind.DELEGATE]
+        model = _Model(program=agent, account=self._world.account)
+        return create_agent(model, [*tools.values(), *delegates], middleware=layers, **options)
+
+    def _hook(self, code: Callable[[Any, Any], Coroutine[object, object, object]]) -> Any:
+        def sync(request: Any, handler: Any) -> object:
+            async def handle(given: object) -> object:
+                return handler(given)
+
+            return at_once(code(request, handle))
+
+        return code if self._is_async else sync
+
+    def _delegate(self, part: Part) -> BaseTool:
+        async def work(tag: str) -> str:
+            return " ".join(await self._run(part.body, tag))
+
+        def sync(tag: str) -> str:
+            return at_once(work(tag))
+
+        return StructuredTool.from_function(sync, work if self._is_async else None, f"delegate{part.id}", "Hand over.")
+
+
+def _nothing(_state: State) -> None:
+    """A node that only joins or ends others."""
+
+
+def _sends(send: Part, target: str, state: State) -> list[Send]:
+    return [Send(target, {**state, "sent": state.get("sent", "") + more}) for more in tags_of(send)]
+
+
+def _count_round(loop: Part, state: State) -> dict[str, object]:
+    return {"rounds": {str(loop.id): (state.get("rounds", {}).get(str(loop.id), 0) + 1) % loop.times}}
+
+
+def _goes_on(loop: Part, state: State) -> bool:
+    return state.get("rounds", {})[str(loop.id)] > 0

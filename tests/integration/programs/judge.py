@@ -1,0 +1,263 @@
+"""Runs a case, and compares what its user is told with the provider's ledger."""
+
+import asyncio
+import time
+import uuid
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
+from countermand.saga.model.reports import CauseKind, Compensation, ResidualStatus
+from tests.integration.programs.case import Case, Option, Trouble
+from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
+from tests.integration.programs.intent import intended_effects
+from tests.integration.programs.users import ChatUser, Ending, Hang, InProcessUser, Killed, Request
+from tests.integration.programs.world import World, tally
+
+_SECOND_MESSAGE = "n"
+
+_INJECTED = (*TRANSIENT, Killed, asyncio.CancelledError)
+_EXPECTED = (*_INJECTED, CountermandError, ToolRefused)
+_FINAL = ("mail(", "notify(")
+"""How the receipts begin that no undo removes."""
+
+
+class Outcome(StrEnum):
+    """How a case has ended with Countermand."""
+
+    COMMITTED = "committed"
+    COMPENSATED = "compensated"
+    NEEDS_ATTENTION = "needs attention"
+    """Something remains, and the report says what."""
+    LANGGRAPH_FAILS = "LangGraph fails by itself"
+    """It raises an error of its own, or asks for ever, with and without Countermand. The report is true."""
+    NEEDLESS_ROLLBACK = "needless rollback"
+    """The report is true, but the program had absorbed all its faults."""
+    FALSE_REPORT = "false report"
+    DOUBLE_EFFECT = "double effect"
+    HANG = "hang"
+    INTERNAL_EXCEPTION = "internal exception"
+
+
+VIOLATIONS = {Outcome.FALSE_REPORT, Outcome.DOUBLE_EFFECT, Outcome.HANG, Outcome.INTERNAL_EXCEPTION}
+
+
+class PlainOutcome(StrEnum):
+    """How the first request of a case has ended in plain LangGraph, whose user resumes it after each error."""
+
+    EXACT = "exact"
+    WRONG_EFFECTS = "extra or missing effects"
+    UNFINISHED = "unfinished"
+    FAILS = "fails by itself"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The outcome of a case, with its reason and what has happened."""
+
+    outcome: Outcome
+    why: str = ""
+    trace: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return "\n".join([*self.trace, f"{self.outcome}: {self.why}"])
+
+
+class _Wrong(Exception):
+    """A request has ended in a way that decides its case."""
+
+    def __init__(self, outcome: Outcome, why: str) -> None:
+        super().__init__(why)
+        self.outcome = outcome
+
+
+def judge(case: Case, sagas: Countermand) -> Verdict:
+    """Run a case with Countermand."""
+    world = World(case.faults)
+    user = (ChatUser if case.user.is_served else InProcessUser)(case, world, sagas)
+    try:
+        with closing(user):
+            verdict = Verdict(_Trial(case, world, user, sagas).run())
+    except _Wrong as wrong:
+        verdict = Verdict(wrong.outcome, str(wrong))
+    if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and judge_plain(case) is PlainOutcome.FAILS:
+        verdict = replace(verdict, outcome=Outcome.LANGGRAPH_FAILS)
+    return replace(verdict, trace=tuple(world.trace))
+
+
+def judge_plain(case: Case) -> PlainOutcome:
+    """Run the first request of a case in plain LangGraph."""
+    world = World(case.faults)
+    with closing(InProcessUser(case, world, None)) as user:
+        ending = user.send(Request(FIRST_MESSAGE))
+        for _ in range(4):
+            if isinstance(ending.error, _EXPECTED) and user.can_continue:
+                ending = user.send(Request(None))
+    if ending.error is not None:
+        return PlainOutcome.UNFINISHED if isinstance(ending.error, _EXPECTED) else PlainOutcome.FAILS
+    intended = intended_effects(case.program, FIRST_MESSAGE, tally(ending.receipts or ()).elements())
+    return PlainOutcome.EXACT if tally(world.receipts) == intended else PlainOutcome.WRONG_EFFECTS
+
+
+class _Trial:
+    """The requests of one case."""
+
+    def __init__(self, case: Case, world: World, user: InProcessUser | ChatUser, sagas: Countermand) -> None:
+        self._case = case
+        self._world = world
+        self._user = user
+        self._sagas = sagas
+        # What a rollback must leave, and the effects of the messages whose saga is still open.
+        self._kept: set[str] = set()
+        self._open = Counter[str]()
+
+    def run(self) -> Outcome:
+        """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
+        user = self._case.user
+        outcome = self._deliver(Request(FIRST_MESSAGE), FIRST_MESSAGE)
+        if outcome is not Outcome.COMMITTED:
+            return outcome
+        if user.keeps_open or user.sequel == "message":
+            self._deliver(Request(_SECOND_MESSAGE), _SECOND_MESSAGE)
+        elif user.sequel != "nothing" and isinstance(self._user, InProcessUser):
+            self._fork(self._user.checkpoints())
+        return outcome
+
+    def _fork(self, checkpoints: list[str]) -> None:
+        user = self._case.user
+        if user.durability == "exit":
+            # The thread has no checkpoint from before the calls.
+            return
+        if user.sequel == "replay" and user.on_fork == "tell":
+            self._deliver(Request(None, checkpoints[user.choice % len(checkpoints)]), FIRST_MESSAGE, reuses=True)
+            return
+        final = {receipt for receipt in self._kept if receipt.startswith(_FINAL)}
+        # A saga of which nothing can be undone is not revoked.
+        revokes = user.on_fork == "undo" and final != self._kept
+        if revokes:
+            self._kept = final
+        message = FIRST_MESSAGE if user.sequel == "replay" else _SECOND_MESSAGE
+        request = Request(None if user.sequel == "replay" else message, checkpoints[0])
+        self._deliver(request, message, reuses=not revokes)
+
+    def _deliver(self, request: Request, message: str, *, reuses: bool = False) -> Outcome:
+        """Send a request, and go on as its user would. With ``reuses``, equal calls get the results of kept effects."""
+        if self._case.user.has_key and request.checkpoint is None:
+            request = replace(request, key=uuid.uuid4().hex)
+        outcome = self._check(self._user.send(request), message, reuses=reuses)
+        if outcome is Outcome.NEEDS_ATTENTION and self._user.can_continue:
+            # After its pivot, a run may be taken to its end.
+            outcome = self._check(self._user.send(Request(None)), message, reuses=reuses)
+        if outcome is Outcome.COMMITTED and request.key is not None:
+            before = self._world.receipts
+            ending = self._user.send(request)
+            if self._world.receipts != before:
+                raise _Wrong(Outcome.DOUBLE_EFFECT, "a repeated request has had an effect")
+            if ending.error is not None:
+                raise _Wrong(Outcome.INTERNAL_EXCEPTION, f"a repeated request raises {ending.error!r}")
+        return outcome
+
+    def _check(self, ending: Ending, message: str, *, reuses: bool) -> Outcome:
+        """Compare an ending with the ledger."""
+        if isinstance(ending.error, Hang):
+            raise _Wrong(Outcome.HANG, str(ending.error))
+        report = self._final_report(ending)
+        claimed = tally(ending.receipts or ()).elements()
+        intended = intended_effects(self._case.program, message, claimed) + self._open
+        wanted = intended | tally(self._kept) if reuses else intended + tally(self._kept)
+        state = report.state if report else None
+        is_cancelled = isinstance(ending.error, asyncio.CancelledError)
+        if state is SagaState.OPEN and ending.error is None:
+            self._check_effects(wanted - _queued(intended), ending)
+            self._open = intended
+            return Outcome.COMMITTED
+        if state is SagaState.COMMITTED or (state is None and ending.error is None):
+            if ending.error is not None and not is_cancelled:
+                raise _Wrong(Outcome.FALSE_REPORT, f"its saga has committed, but it raises {ending.error!r}")
+            self._check_effects(wanted, ending)
+            self._kept = self._world.receipts
+            self._open = Counter[str]()
+            return Outcome.COMMITTED
+        self._check_remains(report, wanted)
+        self._check_cause(ending, report)
+        return Outcome.COMPENSATED if state in {None, SagaState.COMPENSATED} else Outcome.NEEDS_ATTENTION
+
+    def _final_report(self, ending: Ending) -> SagaReport | None:
+        """The report once no undo is under way. An error of the program's own has none, and says that nothing remains."""
+        report = ending.report
+        if report is None and isinstance(ending.error, asyncio.CancelledError) and self._world.receipts != self._kept:
+            # A cancel says nothing, so the application has to look.
+            report = self._sagas.lookup(self._world.sagas[-1].removesuffix("-rest"))
+        deadline = time.monotonic() + 60
+        while report and report.state is SagaState.COMPENSATING:
+            if time.monotonic() > deadline:
+                raise _Wrong(Outcome.HANG, "the rollback does not end")
+            report = self._sagas.lookup(report.id)
+        return report
+
+    def _check_effects(self, wanted: Counter[str], ending: Ending) -> None:
+        """A run that has committed has exactly the intended effects, and its state names those that it has made."""
+        existing = self._world.receipts
+        found = tally(existing)
+        if found != wanted and not (ending.receipts is None and self._has_other_handler):
+            raise _Wrong(Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}")
+        if ending.receipts is None:
+            return
+        named = {receipt for receipt in ending.receipts if not receipt.startswith(("handled(", "notify("))}
+        made = {receipt for receipt in existing - self._kept if not receipt.startswith("notify(")}
+        if not named <= existing or not (made <= named or self._open):
+            raise _Wrong(Outcome.FALSE_REPORT, f"its state has the wrong receipts: {sorted(named ^ made)}")
+
+    @property
+    def _has_other_handler(self) -> bool:
+        return any(Option.OTHER_HANDLER in part.options for part, _ in self._case.program.walk())
+
+    def _check_remains(self, report: SagaReport | None, wanted: Counter[str]) -> None:
+        """A run that has not committed leaves only what its report lists, and nothing twice."""
+        if lost := self._kept - self._world.receipts:
+            raise _Wrong(Outcome.FALSE_REPORT, f"its rollback has undone {sorted(lost)} of an earlier saga")
+        remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept)
+        residuals = report.residuals if report else ()
+        listed = Counter(residual.tool for residual in residuals)
+        unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
+        sure = Counter(residual.tool for residual in residuals if residual.status not in unsure)
+        if not sure <= remains <= listed:
+            raise _Wrong(Outcome.FALSE_REPORT, f"{report and report.state}: lists {_list(listed)}, {_list(remains)} remain")
+        doubles = [effect for effect in (tally(self._world.receipts) - wanted).elements() if "(other" not in effect]
+        if doubles:
+            raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} remain, and are reported")
+
+    def _check_cause(self, ending: Ending, report: SagaReport | None) -> None:
+        """A run is rolled back only because of a fault that its program has not absorbed, and its thread is told."""
+        error = ending.error
+        while isinstance(error, CountermandError) and isinstance(error.__cause__, Exception):
+            error = error.__cause__
+        cause = report.cause if report else None
+        why = cause.message if cause else repr(error)
+        if error is not None and not isinstance(error, _EXPECTED):
+            raise _Wrong(Outcome.INTERNAL_EXCEPTION, repr(error))
+        was_undone = any("provider: undo" in line and "None" not in line for line in self._world.trace[-1:-8:-1])
+        if was_undone and ending.last_message is not None and "ransaction was" not in ending.last_message:
+            raise _Wrong(Outcome.FALSE_REPORT, f"its thread is not told of the rollback: {ending.last_message!r}")
+        is_in_doubt = report and any(residual.status is ResidualStatus.IN_DOUBT for residual in report.residuals)
+        if is_in_doubt and not self._world.unrecoverable and not self._has_struck(Trouble.CRASH):
+            raise _Wrong(Outcome.NEEDLESS_ROLLBACK, f"a call was cut off, and is in doubt: {why}")
+        is_injected = isinstance(error, _INJECTED) or why.startswith(tuple(kind.__name__ for kind in _INJECTED))
+        was_cancelled = cause is not None and cause.kind is CauseKind.CANCELLED and self._has_struck(Trouble.CANCEL)
+        cannot_finish = self._world.gave_up_work or self._world.unrecoverable or self._user.has_changed_program
+        if not (is_injected or was_cancelled or cannot_finish):
+            raise _Wrong(Outcome.NEEDLESS_ROLLBACK, why)
+
+    def _has_struck(self, trouble: Trouble) -> bool:
+        return any(fault.trouble is trouble for fault in self._world.struck)
+
+
+def _queued(effects: Counter[str]) -> Counter[str]:
+    return Counter({effect: number for effect, number in effects.items() if effect.startswith("notify(")})
+
+
+def _list(effects: Counter[str]) -> list[str]:
+    return sorted(effects.elements())

@@ -1,0 +1,470 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""The user of a program, who sends a request, answers its questions, and resumes it after a crash."""
+
+import asyncio
+import json
+import threading
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import anyio
+from langgraph.cache.memory import InMemoryCache
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START
+from langgraph.types import Command, Interrupt
+from temporalio.exceptions import ApplicationError
+from temporalio.service import RPCError
+from typing_extensions import override
+
+from countermand import Countermand, SagaReport
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.turn.workflow import RUN_GRAPH
+from countermand.runtime.client import options_of
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.policy.approvals import decide_approval
+from tests.integration.programs.case import Case, Fault, Kind, Trouble
+from tests.integration.programs.graphs import Builder, receipts_in
+from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
+
+_HANGS_AFTER = 60.0
+"""Seconds."""
+
+_MOST_RESUMES = 8
+"""How often a request may be resumed, besides its questions. A fault may make it ask all of those again."""
+
+_LOOK_EVERY = 0.005
+"""Seconds between two looks at a run that goes on in another thread."""
+
+
+class Killed(RuntimeError):
+    """Ends the run of a crashed process once nobody will resume it, as the end of its lease would."""
+
+
+class Hang(Exception):
+    """A request does not end, or asks for ever."""
+
+
+@dataclass(frozen=True)
+class Request:
+    """What a user sends.
+
+    Attributes:
+        message: Its text; None to run again what the thread has.
+        checkpoint: The older checkpoint from which it starts.
+        key: Its idempotency key.
+    """
+
+    message: str | None
+    checkpoint: str | None = None
+    key: str | None = None
+
+
+@dataclass(frozen=True)
+class Ending:
+    """What a user learns of a request.
+
+    Attributes:
+        report: That of its saga, if the result or the error has one.
+        receipts: Those in its result; None if the result does not show all.
+        last_message: The text with which its thread ends, if it has one.
+    """
+
+    error: BaseException | None = None
+    report: SagaReport | None = None
+    receipts: Sequence[str] | None = None
+    last_message: str | None = None
+
+
+def _answer_to(question: Any) -> object:
+    if isinstance(question, str):
+        return question
+    return {"decisions": [{"type": "approve"}] * len(question["action_requests"])}
+
+
+class _Process(ABC):
+    """A process that runs a graph, and in which its faults strike."""
+
+    def __init__(self, case: Case, world: World) -> None:
+        self._is_async = case.user.is_async
+        self._world = world
+
+    async def reach(self, site: str) -> None:
+        """Let the fault at a site strike."""
+        await self.stop_if_dead()
+        if (fault := self._world.fault_at(site)) is None:
+            return
+        if fault.trouble is Trouble.ERROR:
+            raise Transient(site)
+        if fault.trouble is Trouble.CRASH:
+            await self._crash(fault)
+        else:
+            await self._hold_up(DELAYS[fault.trouble])
+
+    @abstractmethod
+    async def stop_if_dead(self) -> None:
+        """Don't return if the process has crashed."""
+
+    @abstractmethod
+    async def _crash(self, fault: Fault) -> None: ...
+
+    async def _hold_up(self, seconds: float) -> None:
+        if self._is_async:
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251 - a sync program has no loop
+
+
+# In the user's own process.
+
+
+class _LoggingSaver(InMemorySaver):
+    """Logs its writes, so that the next process can be given only some of them."""
+
+    def __init__(self, log: Sequence[tuple[Any, ...]]) -> None:
+        super().__init__()
+        self.log: list[tuple[Any, ...]] = []
+        for method, *arguments in log:
+            getattr(self, method)(*arguments)
+
+    @override
+    def put(self, config: Any, *rest: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - called by position
+        self.log.append(("put", config, *deepcopy(rest)))
+        return super().put(config, *rest)
+
+    @override
+    def put_writes(self, config: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        self.log.append(("put_writes", config, *deepcopy(rest)))
+        super().put_writes(config, *rest)
+
+
+def _is_outermost(write: tuple[Any, ...]) -> bool:
+    return not write[1]["configurable"]["checkpoint_ns"]
+
+
+class _OwnProcess(_Process):
+    """A process of the user's. A crash freezes its threads, and the saga hears no more from them.
+
+    Attributes:
+        surviving_writes: None until it has crashed.
+    """
+
+    def __init__(self, case: Case, world: World, saver: InMemorySaver | None) -> None:
+        super().__init__(case, world)
+        self.saver = saver
+        self.surviving_writes: list[tuple[Any, ...]] | None = None
+        self.graph: Any = None
+        self._user = case.user
+        self._durable = 0
+        self._buried = threading.Event()
+        self._thread = threading.Thread()
+        self._outcome: tuple[Any, BaseException | None] = (None, None)
+
+    def invoke(self, given: object, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
+        """Run the graph in a thread until it ends or crashes. Returns its result and its error."""
+        self._durable = len(self.saver.log) if isinstance(self.saver, _LoggingSaver) else 0
+        self._thread = threading.Thread(target=self._run, args=(given, config), daemon=True)
+        self._thread.start()
+        deadline = time.monotonic() + _HANGS_AFTER
+        while self._thread.is_alive() and (self.surviving_writes is None or self._world.busy):
+            if time.monotonic() > deadline:
+                return None, Hang("the run does not end")
+            self._thread.join(4 * _LOOK_EVERY)
+        return self._outcome
+
+    def bury(self) -> tuple[Any, BaseException | None]:
+        """End a run that has crashed, and return its outcome."""
+        self._buried.set()
+        if self.surviving_writes is not None:
+            self._thread.join(_HANGS_AFTER)
+        return self._outcome
+
+    @override
+    async def stop_if_dead(self) -> None:
+        if self.surviving_writes is None:
+            return
+        while self._world.busy and not self._buried.is_set():
+            await self._hold_up(_LOOK_EVERY)
+        # This blocks the loop of an async program too, so that no timeout can fire in the dead process.
+        self._buried.wait()
+        raise Killed
+
+    @override
+    async def _crash(self, fault: Fault) -> None:
+        assert isinstance(self.saver, _LoggingSaver)
+        log = [*self.saver.log]
+        # Only the outermost graph goes on without waiting for its writes.
+        unsure = [write for write in log[self._durable :] if _is_outermost(write)]
+        lost = {id(write) for write in unsure[::-1][: fault.lost_writes]}
+        self.surviving_writes = [write for write in log if id(write) not in lost]
+        await self.stop_if_dead()
+
+    def _run(self, given: object, config: dict[str, Any]) -> None:
+        try:
+            if self._is_async:
+                result = asyncio.run(self._cancellable(given, config))
+            else:
+                result = self.graph.invoke(given, config, durability=self._user.durability)
+        except BaseException as error:  # noqa: BLE001 - the judge gets it
+            self._outcome = (None, error)
+        else:
+            self._outcome = (result, None)
+
+    async def _cancellable(self, given: object, config: dict[str, Any]) -> object:
+        loop = asyncio.get_running_loop()
+        with anyio.CancelScope() as scope:
+            request: Any = scope if self._user.cancels_by == "anyio" else asyncio.current_task()
+            self._world.cancel = lambda: loop.call_soon_threadsafe(request.cancel)
+            try:
+                return await self.graph.ainvoke(given, config, durability=self._user.durability)
+            finally:
+                self._world.cancel = lambda: None
+        raise asyncio.CancelledError
+
+
+class InProcessUser:
+    """Invokes a program in their own process. Without ``sagas``, the graph is plain LangGraph."""
+
+    def __init__(self, case: Case, world: World, sagas: Countermand | None) -> None:
+        self.has_changed_program = False
+        self._case = case
+        self._world = world
+        self._sagas = sagas
+        self._thread = {"configurable": {"thread_id": uuid.uuid4().hex}, "recursion_limit": 200}
+        self._at_pause = case.user.at_pause
+        self._renamed: int | None = None
+        self._before_request: str | None = None
+        self._last_questions: Sequence[Interrupt] = ()
+        self._processes: list[_OwnProcess] = []
+        self._start_process(self._new_saver(()))
+
+    @property
+    def _process(self) -> _OwnProcess:
+        return self._processes[-1]
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the thread has a checkpoint of the last request, from which its run could go on."""
+        return self._newest_checkpoint() != self._before_request
+
+    def checkpoints(self) -> list[str]:
+        """The ids of the thread's checkpoints, the oldest first."""
+        history = self._process.graph.get_state_history(self._thread)
+        return [state.config["configurable"]["checkpoint_id"] for state in history][::-1]
+
+    def send(self, request: Request) -> Ending:
+        """Send a request, and see it to its end."""
+        named = {"checkpoint_id": request.checkpoint, "idempotency_key": request.key}
+        config = self._thread | {
+            "configurable": self._thread["configurable"] | {name: value for name, value in named.items() if value}
+        }
+        given: object = None if request.message is None else {"messages": [request.message]}
+        if request.message is not None or request.checkpoint is not None:
+            self._before_request = self._newest_checkpoint()
+        for _ in range(_MOST_RESUMES + (2 + len(self._case.faults)) * self._case.program.most_pauses):
+            self._world.trace.append(f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})")
+            result, error = self._process.invoke(given, config)
+            config = self._thread
+            if (writes := self._process.surviving_writes) is not None:
+                dead = self._process
+                self._start_process(self._new_saver(writes))
+                if not self.can_continue:
+                    # The thread has nothing of the request.
+                    return self._ending(*dead.bury(), has_thread=False)
+                given = None
+            elif error is None and (questions := self._questions(result)) is not None:
+                given = self._resumption(questions)
+            elif "you must specify the interrupt id" in str(error):
+                # LangGraph may still count a question that has its answer.
+                given = Command(resume={question.id: _answer_to(question.value) for question in self._last_questions})
+            else:
+                return self._ending(result, error, has_thread=self._process.saver is not None)
+        return Ending(Hang("the run asks for ever"))
+
+    def close(self) -> None:
+        """End the runs of the processes that have crashed."""
+        for process in self._processes:
+            process.bury()
+
+    def _new_saver(self, writes: Sequence[tuple[Any, ...]]) -> InMemorySaver | None:
+        if self._case.user.durability is None:
+            return None
+        may_crash = any(fault.trouble is Trouble.CRASH for fault in self._case.faults)
+        return _LoggingSaver(writes) if may_crash else InMemorySaver()
+
+    def _start_process(self, saver: InMemorySaver | None) -> None:
+        process = _OwnProcess(self._case, self._world, saver)
+        self._builder = Builder(self._case, self._world, process, DECLARED if self._sagas else UNDECLARED, self._renamed)
+        # In plain LangGraph, a cached node would skip its effects even without a fault.
+        process.graph = self._builder.build(checkpointer=saver, cache=InMemoryCache() if self._sagas else None)
+        if self._sagas:
+            process.graph = _wrapped(self._sagas, process.graph, self._case)
+        self._processes.append(process)
+
+    def _newest_checkpoint(self) -> str | None:
+        saver = self._process.saver
+        saved = saver.get_tuple(self._thread) if saver else None  # pyright: ignore[reportArgumentType] - it is a config
+        return saved.checkpoint["id"] if saved else None
+
+    def _questions(self, result: Any) -> Sequence[Interrupt] | None:
+        """The questions of a paused run, which has none at a breakpoint; None if the run has ended."""
+        if questions := (result or {}).get("__interrupt__"):
+            return sorted(questions, key=lambda question: str(question.value)[:60])
+        is_paused = self._process.saver is not None and self._process.graph.get_state(self._thread).next
+        return () if is_paused else None
+
+    def _resumption(self, questions: Sequence[Interrupt]) -> object:
+        """The input with which the user resumes a paused run."""
+        self._last_questions = questions
+        at_pause = self._at_pause
+        self._at_pause = "nothing"
+        if at_pause == "rejected input":
+            _, error = self._process.invoke(Command(), self._thread)
+            self._world.trace.append(f"invoke(Command())\n  raises {error!r}")
+        elif at_pause == "release":
+            self._release()
+        elif at_pause == "update":
+            self._update_state()
+        if not questions or at_pause in {"no answer", "update"}:
+            return None
+        if self._case.user.answers == "bare" and len(questions) == 1:
+            return Command(resume=_answer_to(questions[0].value))
+        answered = questions[:1] if self._case.user.answers == "one" else questions
+        return Command(resume={question.id: _answer_to(question.value) for question in answered})
+
+    def _release(self) -> None:
+        if nodes := [part for part, _ in self._case.program.walk() if part.kind is Kind.NODE]:
+            self._renamed = nodes[self._case.user.choice % len(nodes)].id
+            self.has_changed_program = True
+            self._world.trace.append(f"a release renames node {self._renamed}")
+            self._start_process(self._process.saver)
+
+    def _update_state(self) -> None:
+        """Update the state as the node before the paused one, so that the paused one comes next again."""
+        graph = self._process.graph
+        names = [START, *map(self._builder.name_of, self._case.program.body)]
+        paused = graph.get_state(self._thread).tasks[0].name
+        self._world.trace.append("update_state")
+        graph.update_state(self._thread, {"note": "updated"}, as_node=names[names.index(paused) - 1])
+
+    def _ending(self, result: Any, error: BaseException | None, *, has_thread: bool) -> Ending:
+        self._world.trace.append(f"  raises {error!r:.300}" if error else "  returns")
+        if error is None:
+            report = self._sagas.report(result) if self._sagas and result is not None else None
+            return Ending(None, report, None if result is None else receipts_in(result))
+        messages = None
+        if has_thread and self._case.program.kind is not Kind.ENTRYPOINT and not isinstance(error, Hang):
+            messages = self._process.graph.get_state(self._thread).values.get("messages")
+        return Ending(error, getattr(error, "report", None), last_message=messages[-1].text if messages else None)
+
+
+def _wrapped(sagas: Countermand, graph: Any, case: Case) -> Any:
+    keep_open = timedelta(hours=1) if case.user.keeps_open else None
+    return sagas.wrap(graph, reads=["delegate*"], keep_open=keep_open, on_fork=case.user.on_fork)
+
+
+# In a worker, as a served graph.
+
+
+class _Worker(_Process):
+    """The worker of a served graph. A crash fails the run's activity, as the timeout of its heartbeat would."""
+
+    def __init__(self, case: Case, world: World) -> None:
+        super().__init__(case, world)
+        self.wants_loss = threading.Event()
+        self.buried = threading.Event()
+
+    @override
+    async def stop_if_dead(self) -> None:
+        """The other tasks of a lost run go on until its worker learns of the loss, as after a network partition."""
+
+    @override
+    async def _crash(self, fault: Fault) -> None:
+        self.wants_loss.set()
+        while not self.buried.is_set():
+            await self._hold_up(10 * _LOOK_EVERY)
+        raise Killed
+
+
+class ChatUser:
+    """Chats with a served graph, and answers its questions in the inbox."""
+
+    can_continue = False
+
+    def __init__(self, case: Case, world: World, sagas: Countermand) -> None:
+        self.has_changed_program = False
+        self._case = case
+        self._world = world
+        self._sagas = sagas
+        self._worker = _Worker(case, world)
+        graph = Builder(case, world, self._worker, DECLARED).build(cache=InMemoryCache())
+        self._served = sagas.serve(_wrapped(sagas, graph, case), name="program")
+        self._session = f"chat-{uuid.uuid4().hex}"
+        self._wants_cancel = threading.Event()
+        world.cancel = self._wants_cancel.set
+
+    def send(self, request: Request) -> Ending:
+        """Send a message, and see its turn to its end."""
+        self._world.trace.append(f"say({request.message!r})")
+        return asyncio.run(self._send(request))
+
+    def close(self) -> None:
+        """End the runs that were lost."""
+        self._worker.buried.set()
+
+    async def _send(self, request: Request) -> Ending:
+        chat = Chat(
+            client=await self._sagas.client(),
+            task_queue=self._sagas.task_queue,
+            session=self._session,
+            graph=self._served,
+            options=options_of(self._sagas.settings),
+        )
+        ticket = await chat.say(Say(text=request.message or ""), request.key)
+        result = asyncio.create_task(chat.result(ticket))
+        deadline = time.monotonic() + _HANGS_AFTER
+        while not (await asyncio.wait([result], timeout=10 * _LOOK_EVERY))[0]:
+            if time.monotonic() > deadline:
+                result.cancel()
+                return Ending(Hang("the turn does not end"))
+            await self._attend(chat, ticket)
+        turn = result.result()
+        self._world.trace.append(f"  ends {turn.ending}: {turn.text:.300}")
+        if self._case.program.kind is Kind.ENTRYPOINT:
+            return Ending(None, turn.saga)
+        return Ending(None, turn.saga, receipts_in({**turn.thread.values, "messages": turn.messages}))
+
+    async def _attend(self, chat: Chat, ticket: TurnTicket) -> None:
+        if self._wants_cancel.is_set():
+            self._wants_cancel.clear()
+            await chat.cancel(ticket, "the user has left")
+        if (report := await chat.report(ticket)) is None:
+            return
+        if self._worker.wants_loss.is_set():
+            self._worker.wants_loss.clear()
+            await _lose_run(chat, report.id)
+        for approval in report.approvals[: 1 if self._case.user.answers == "one" else None]:
+            self._world.trace.append(f"grant {approval.tool}({approval.args})")
+            answer = json.dumps(approval.args.get("question", True))
+            # The turn may have ended meanwhile.
+            with suppress(CountermandError):
+                await decide_approval(chat.client, approval.id, granted=True, by="ada", reason=answer)
+
+
+async def _lose_run(chat: Chat, saga_id: str) -> None:
+    saga = await chat.client.get_workflow_handle(saga_id).describe()
+    for pending in saga.raw_description.pending_activities:
+        if pending.activity_type.name == RUN_GRAPH:
+            run = chat.client.get_async_activity_handle(
+                workflow_id=saga_id, run_id=saga.run_id, activity_id=pending.activity_id
+            )
+            with suppress(RPCError):  # It has just ended.
+                await run.fail(ApplicationError("its worker was lost"))

@@ -1,0 +1,211 @@
+"""The far side of a case: a provider with a ledger, the tools that call it, and the faults that have yet to strike."""
+
+import asyncio
+import re
+import threading
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
+from typing import ClassVar
+
+from langchain_core.tools import BaseTool, StructuredTool
+from langgraph.types import interrupt
+
+from countermand import Guarantees, StepContext, ToolRefused, Undone, compensable, irreversible
+from tests.integration.programs.case import PROVIDER, Fault, Tool, Trouble
+
+NODE_TIMEOUT = 0.6
+"""Seconds. On a busy machine, a node may reach it without a stall. That is one more transient error."""
+
+DELAYS = {Trouble.DELAY: 0.05, Trouble.CANCEL: 0.05, Trouble.STALL: 1.2 * NODE_TIMEOUT}
+"""How many seconds a fault holds its code up. After a cancel, that is the time for it to arrive."""
+
+_SERIAL = re.compile("#[0-9a-f]{12}")
+
+
+class Transient(ConnectionError):
+    """An injected error, which retries absorb."""
+
+
+def new_receipt(effect: str) -> str:
+    """The proof of one effect: its call with a serial number, as in ``book(a)#5f3a9c01d2e4``."""
+    return f"{effect}#{uuid.uuid4().hex[:12]}"
+
+
+def tally(receipts: Iterable[str]) -> Counter[str]:
+    """The effects that some receipts stand for."""
+    return Counter(_SERIAL.sub("", receipt) for receipt in receipts)
+
+
+class World:
+    """One execution of a case. Its tools find it by their argument ``account``, since their undos are shared.
+
+    Attributes:
+        trace: What has happened, for the reader of a failure.
+        struck: The faults that have struck.
+        unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
+        gave_up_work: Whether an error handler has begun other work than its node's.
+        sagas: The ids of the sagas that have called the provider.
+        cancel: Cancels the request that is under way.
+        busy: How many calls are under way.
+    """
+
+    by_account: ClassVar[dict[str, "World"]] = {}
+
+    def __init__(self, faults: Iterable[Fault]) -> None:
+        self.account = f"account {uuid.uuid4().hex[:8]}"
+        self.trace: list[str] = []
+        self.struck: list[Fault] = []
+        self.unrecoverable = False
+        self.gave_up_work = False
+        self.sagas: list[str] = []
+        self.cancel: Callable[[], object] = lambda: None
+        self.busy = 0
+        self._faults = {(fault.site, fault.visit): fault for fault in faults}
+        self._visits = Counter[str]()
+        self._ledger: dict[str, str] = {}
+        self._cancelled: set[str] = set()
+        self._lock = threading.RLock()
+        self.by_account[self.account] = self
+
+    @property
+    def receipts(self) -> set[str]:
+        """Those of the effects that exist."""
+        with self._lock:
+            return set(self._ledger.values())
+
+    def fault_at(self, site: str) -> Fault | None:
+        """Count a visit of a site, and return the fault that strikes it. A cancel is sent at once."""
+        with self._lock:
+            self._visits[site] += 1
+            fault = self._faults.get((site, self._visits[site]))
+        if fault is not None:
+            self.struck.append(fault)
+            self.trace.append(f"    FAULT {fault}")
+            if fault.trouble is Trouble.CANCEL:
+                self.cancel()
+        return fault
+
+    @contextmanager
+    def calling(self) -> Generator[None]:
+        """Surround a call, so that a crash can wait for its end. The system tests kill processes within calls."""
+        with self._lock:
+            self.busy += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.busy -= 1
+
+    def provide(self, tool: Tool, item: str, key: str = "") -> tuple[str, float]:
+        """Have an effect, once for each ``key``. Returns its receipt, and how many seconds the answer takes."""
+        fault = self.fault_at(PROVIDER)
+        trouble = fault and fault.trouble
+        is_lost = trouble in {Trouble.LOST_ANSWER, Trouble.LOST_REQUEST}
+        if trouble is Trouble.REFUSAL or (is_lost and not key):
+            self.unrecoverable = True
+        key = key or uuid.uuid4().hex
+        with self._lock:
+            if trouble is Trouble.REFUSAL or key in self._cancelled:
+                raise ToolRefused("sold out")
+            if trouble is not Trouble.LOST_REQUEST and key not in self._ledger:
+                self._ledger[key] = new_receipt(f"{tool}({item})")
+                self.trace.append(f"    provider: {self._ledger[key]}")
+            if is_lost:
+                raise Transient("the provider does not answer")
+            return self._ledger[key], DELAYS.get(trouble, 0) if trouble else 0
+
+    def undo(self, key_or_receipt: str) -> Undone:
+        """Remove an effect. Its key is refused from now on."""
+        with self._lock:
+            key = next((key for key, receipt in self._ledger.items() if receipt == key_or_receipt), key_or_receipt)
+            self._cancelled.add(key)
+            receipt = self._ledger.pop(key, None)
+        self.trace.append(f"    provider: undo {receipt}")
+        return Undone(effective=receipt is not None)
+
+
+def _call(tool: Tool, account: str, item: str, step: StepContext | None = None, key: str = "") -> str:
+    world = _world_of(account, step)
+    with world.calling():
+        receipt, delay = world.provide(tool, item, key)
+        time.sleep(delay)
+    return receipt
+
+
+async def _acall(tool: Tool, account: str, item: str, step: StepContext | None = None) -> str:
+    world = _world_of(account, step)
+    with world.calling():
+        receipt, delay = world.provide(tool, item)
+        await asyncio.sleep(delay)
+    return receipt
+
+
+def _world_of(account: str, step: StepContext | None) -> World:
+    world = World.by_account[account]
+    if step is not None:
+        world.sagas.append(step.saga_id)
+    return world
+
+
+def _cancel(account: str, key: str) -> Undone:
+    return World.by_account[account].undo(key)
+
+
+def _release(account: str, result: str) -> None:
+    World.by_account[account].undo(result)
+
+
+@compensable(undo=_cancel, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
+    """The only tool whose provider takes a key."""
+    return _call("book", account, item, step, idempotency_key)
+
+
+def _hold(account: str, item: str, step: StepContext) -> str:
+    """A tool that is async in an async program, where a cancellation could cut it off."""
+    return _call("hold", account, item, step)
+
+
+async def _ahold(account: str, item: str, step: StepContext) -> str:
+    return await _acall("hold", account, item, step)
+
+
+hold = compensable(undo=_release)(StructuredTool.from_function(_hold, _ahold, "hold"))
+
+
+@compensable(undo=_release, approval="always")
+def pay(account: str, item: str, step: StepContext) -> str:
+    """A tool that needs an approval."""
+    return _call("pay", account, item, step)
+
+
+@irreversible(approval="never")
+def mail(account: str, item: str, step: StepContext) -> str:
+    """A tool that can't be undone."""
+    return _call("mail", account, item, step)
+
+
+@irreversible(approval="never", outbox=True)
+def notify(account: str, item: str, step: StepContext) -> str:
+    """A tool whose calls wait for the commit."""
+    return _call("notify", account, item, step)
+
+
+def _undeclared(name: Tool) -> BaseTool:
+    def call(account: str, item: str) -> str:
+        if name == "pay":
+            interrupt({"action_requests": [item]})
+        return _call(name, account, item)
+
+    async def acall(account: str, item: str) -> str:
+        return await _acall(name, account, item)
+
+    return StructuredTool.from_function(call, acall if name == "hold" else None, name, "A tool without Countermand.")
+
+
+DECLARED: dict[Tool, BaseTool] = {"book": book, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
+UNDECLARED: dict[Tool, BaseTool] = {name: _undeclared(name) for name in DECLARED}
+"""The same tools for plain LangGraph, which has no keys to give them."""
