@@ -62,13 +62,15 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Thin out the matrices that are marked as ``sampled``, unless they run in full or single tests are selected."""
+    """Leave out ``full_only`` tests and thin out ``sampled`` matrices, except in a full run or of single tests."""
     if (
         config.getoption("--full")
         or config.getoption("--lf", default=False)
         or any("::" in name for name in config.args)
     ):
         return
+    if "full_only" not in config.getoption("markexpr"):
+        items[:] = [item for item in items if item.get_closest_marker("full_only") is None]
     case_numbers: dict[str, Iterator[int]] = defaultdict(count)
     items[:] = [
         item

@@ -52,6 +52,7 @@ def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> No
     assert resolve(package, f"{wheel}[embedded]")[name] == resolve(package)[name]
 
 
+@pytest.mark.full_only(like="test_an_error_through_langchain_mcp_adapters_is_unknown_by_default")
 @pytest.mark.parametrize(
     ("package", "module"),
     [
@@ -99,13 +100,13 @@ def test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks(environ
 
     environment.run_quickstart()
 
-    verified = environment.python("-m", "countermand", "audit", "verify")
-    assert verified.returncode == 0, verified.stderr
-    # The application's own traces may go there.
+    # First, while the quickstart's servers still run. The application's own traces may go to that endpoint.
     listed = environment.python(
         "-m", "countermand", "saga", "list", OTEL_EXPORTER_OTLP_ENDPOINT="http://localhost:4318"
     )
     assert listed.returncode == 0, listed.stderr
+    verified = environment.python("-m", "countermand", "audit", "verify")
+    assert verified.returncode == 0, verified.stderr
     chat = environment.python("-m", "countermand", "chat")
     assert (chat.returncode, chat.stderr.count("\n"), "--graph app:agent" in chat.stderr) == (2, 1, True)
     for arguments, package in NEEDS_EXTRA.items():
@@ -122,10 +123,7 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-CLOSEST_TO_LANGGRAPH = (
-    "wrap handled_failures run_approvals run_resumes run_trust served_graphs model_calls tool_shapes "
-    "unfinished_runs remembered_reads"
-)
+CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals", "model_calls", "tool_shapes")
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 
@@ -138,7 +136,7 @@ def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: 
     # Old releases warn about each other. Two files need FastMCP or providers' clients, which would raise most floors.
     ignored = [f"--ignore={tests / name}" for name in ("test_typed_tools.py", "test_malformed_calls.py")]
     options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", *ignored)
-    chosen = [tests] if full else [tests / f"test_{subject}.py" for subject in CLOSEST_TO_LANGGRAPH.split()]
+    chosen = [tests] if full else [tests / f"test_{subject}.py" for subject in CLOSEST_TO_LANGGRAPH]
 
     ran = environment.python("-m", "pytest", "-q", *options, *chosen)
 

@@ -28,6 +28,7 @@ def test_the_same_tests_pass_without_a_mutation(tmp_path: Path, full: bool) -> N
     assert ran.returncode == pytest.ExitCode.OK, ran.stdout + ran.stderr
 
 
+@pytest.mark.sampled(every=6)
 def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) -> None:
     copy_with([IMPATIENT, *mutation.changes], tmp_path)
 

@@ -69,7 +69,7 @@ def test_the_editable_install_is_this_tree(tmp_path: Path) -> None:
 
 def test_it_installs_alongside_openai_agents(wheels: dict[str, Path], tmp_path: Path) -> None:
     site = tmp_path / "site"
-    install = ["-m", "pip", "install", "--quiet", "--no-deps", "--target", site]
+    install = ["-m", "pip", "install", "--quiet", "--no-compile", "--no-deps", "--target", site]
     run(*install, "--no-index", wheels["sdist"], cwd=tmp_path)
     run(*install, "--require-hashes", "-r", ROOT / "requirements" / "beside.txt", cwd=tmp_path)
 

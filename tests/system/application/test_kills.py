@@ -14,6 +14,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaRolledBack, SagaState
@@ -114,6 +115,7 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
     assert endings.keys() == {"complete", "undone", "in doubt"}
 
 
+@pytest.mark.full_only(like="test_after_random_edits_the_provider_has_exactly_the_branchs_effects")
 async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effects(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:
@@ -149,6 +151,7 @@ async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effect
     assert seen["kills"]
 
 
+@pytest.mark.full_only(like="test_another_process_undoes_for_the_right_tenant")
 async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local: Client, tmp_path: Path) -> None:
     settings, case = settings_for(temporal_local, tmp_path), Case("bare", "hotel", "after", "sync", resumed=False)
     async with _module(settings, killed_app.__name__) as victims:

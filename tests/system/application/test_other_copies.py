@@ -175,6 +175,7 @@ async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_proce
         await until(is_undone)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("tool", "field"), [("by_argument", "qty"), ("by_result", "units")])
 def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str) -> None:
     saga_id = shop.run("shop.py", tool)
@@ -195,6 +196,7 @@ def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -
     assert shop.stock == (9, 10)
 
 
+@pytest.mark.full_only(like="test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_process")
 def test_a_tool_that_a_factory_has_made_in_a_script_is_revoked(shop: Shop) -> None:
     factory = """
 def tool_for(change):

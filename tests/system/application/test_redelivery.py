@@ -52,7 +52,7 @@ class Server:
 
 async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_path: Path, full: bool) -> None:
     chance, settings = random.Random(54), settings_for(temporal_local, tmp_path)  # noqa: S311 - a fixed sequence
-    texts = {f"event-{no}": f"make:{tmp_path}/{no}a make:{tmp_path}/{no}b" for no in range(200 if full else 12)}
+    texts = {f"event-{no}": f"make:{tmp_path}/{no}a make:{tmp_path}/{no}b" for no in range(200 if full else 5)}
     # The deliveries of an event are close together, so that they meet in different processes.
     placed = [(no + 3 * chance.random(), event) for no, event in enumerate(texts.items()) for _ in range(no % 5 + 1)]
     events, answers = [event for _, event in sorted(placed)], defaultdict[str, list[tuple[str, str]]](list)
@@ -60,7 +60,7 @@ async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_pat
 
     async def keep_serving() -> None:
         while events:
-            cut_off = await Server(settings, answers).serve(events, answers=chance.randint(2, 24 if full else 8))
+            cut_off = await Server(settings, answers).serve(events, answers=chance.randint(2, 24 if full else 4))
             seen.update(kills=cut_off > 0, cut_off=cut_off)
 
     async with Countermand(name="webhook", settings=settings) as survivor:

@@ -106,6 +106,7 @@ async def test_every_order_that_would_have_committed_commits_after_a_kill(
         assert ("notify would run again" in turn.text) is (point == "undeclared"), case
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("drain", [60, 0])
 async def test_a_worker_that_exits_hands_its_runs_over(
     temporal_local: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drain: int
@@ -125,6 +126,7 @@ async def test_a_worker_that_exits_hands_its_runs_over(
     assert all(order.files("called") == ["flight", "hotel"] for order in orders.values()) or not drain
 
 
+@pytest.mark.full_only(like="test_a_worker_that_exits_hands_its_runs_over")
 async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:

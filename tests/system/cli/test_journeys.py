@@ -113,7 +113,8 @@ async def test_the_summary_of_a_batch_names_its_causes(commands: Commands, world
     assert json.loads(as_json.out)["failures"] == failures
 
 
-@pytest.mark.parametrize("end", [None, signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.sampled(every=4)
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGINT, signal.SIGTERM, None])
 async def test_a_fault_ends_with_its_chat(
     commands: Commands, world: WorldUnderTest, end: signal.Signals | None
 ) -> None:
@@ -137,14 +138,15 @@ async def test_a_fault_ends_with_its_chat(
     await until(ended)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("typed", "shown", "code"),
     [
-        (f"{ORDER}\n", "Say yes to place the order", 0),
         (f"/fault card\n{ORDER}\nyes\n", "Rolled back", 0),
+        (f"{ORDER}\n", "Say yes to place the order", 0),
         ("/fault moon\n", "Error 1", 2),
     ],
-    ids=["quote", "rollback", "error"],
+    ids=["rollback", "quote", "error"],
 )
 @pytest.mark.usefixtures("world")
 async def test_make_chat_fails_only_for_errors(commands: Commands, typed: str, shown: str, code: int) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import httpx2
+import pytest
 from temporalio.client import Client
 
 from countermand.saga import PendingStep
@@ -38,6 +39,7 @@ def _kill(*pids: int) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.full_only(like="test_each_message_of_an_own_agent_can_have_its_own_process")
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
         "COUNTERMAND_TOOLS": f"{REAL},tests.system.cli.trip_files:PACK",

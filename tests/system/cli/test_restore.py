@@ -9,6 +9,8 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+import pytest
+
 from countermand.testing.servers import servers_group, until
 from tests.support.commands import Commands
 
@@ -61,24 +63,37 @@ async def start_trip(commands: Commands) -> asyncio.subprocess.Process:
     )
 
 
-async def restored(folder: Path, *databases: str) -> Commands:
-    """Commands for a state folder in which these databases are set back to the middle of the trip."""
-    commands = Commands(folder / "state", {"COUNTERMAND_TOOLS": "app:sagas"})
-    (folder / "app.py").write_text(APP)
-    (folder / "booked").mkdir()
+def commands_in(project: Path) -> Commands:
+    return Commands(project / "state", {"COUNTERMAND_TOOLS": "app:sagas"})
+
+
+@pytest.fixture(scope="module")
+async def after_trip(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A project whose trip has committed, with backups of its databases from the middle of the trip."""
+    project = tmp_path_factory.mktemp("after_trip")
+    commands = commands_in(project)
+    (project / "app.py").write_text(APP)
+    (project / "booked").mkdir()
     async with commands.up():
         trip = await start_trip(commands)
         assert trip.stdout is not None
         assert await trip.stdout.readline(), await trip.communicate()
-        for name in databases:
+        for name in ("temporal.db", "audit.db"):
             with (
                 closing(sqlite3.connect(commands.folder / name)) as live,
-                closing(sqlite3.connect(folder / name)) as to,
+                closing(sqlite3.connect(project / name)) as to,
             ):
                 live.backup(to)
         _, errors = await trip.communicate(b"\n")
         assert trip.returncode == 0, errors
         assert "stop them first" in (await commands.run("admin", "restore")).err
+    return project
+
+
+def restored(after_trip: Path, folder: Path, *databases: str) -> Commands:
+    """Commands for a copy of the project in which these databases are set back to the middle of the trip."""
+    shutil.copytree(after_trip, folder, dirs_exist_ok=True)
+    commands = commands_in(folder)
     for name in databases:
         for file in commands.folder.glob(f"{name}*"):
             file.unlink()
@@ -104,8 +119,10 @@ async def states(commands: Commands) -> list[str]:
     return [saga["state"] for saga in json.loads((await commands.run("saga", "list", "--json")).out)]
 
 
-async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(tmp_path: Path) -> None:
-    commands = await restored(tmp_path, "temporal.db", "audit.db")
+async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(
+    after_trip: Path, tmp_path: Path
+) -> None:
+    commands = restored(after_trip, tmp_path, "temporal.db", "audit.db")
     assert "rolled_back" in (await commands.run("audit", "verify")).out
 
     declared = await commands.run("admin", "restore", "--by", "grace", "--json")
@@ -132,8 +149,10 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(t
     assert booked(tmp_path) == BOOKED
 
 
-async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(tmp_path: Path) -> None:
-    commands = await restored(tmp_path, "temporal.db")
+async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(
+    after_trip: Path, tmp_path: Path
+) -> None:
+    commands = restored(after_trip, tmp_path, "temporal.db")
 
     async def needs_attention() -> bool:
         return await states(commands) == ["needs_attention"]

@@ -69,6 +69,7 @@ def test_check_runs_no_tool_unless_somebody_has_agreed() -> None:
     assert (ran.returncode, "will really run" in ran.stderr, Path("agency.db").exists()) == (2, True, False)
 
 
+@pytest.mark.full_only(like="test_the_tutorial_works_to_its_end")
 def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
     files = {"model.py": 'model = "openai:smollm2"'}

@@ -118,7 +118,8 @@ async def test_closing_the_terminal_undoes_the_current_order(
     assert "payments.authorize" in await embedded_world.operations()
 
 
-@pytest.mark.parametrize("thread", [0, -1], ids=["main thread", "another thread"])
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("thread", [-1, 0], ids=["another thread", "main thread"])
 async def test_sigterm_at_the_prompt_exits(commands: Commands, running: Running, thread: int) -> None:
     """A signal to another thread does not interrupt the wait for a key, like one that arrives just before it."""
     assert running.endpoints
@@ -229,6 +230,7 @@ async def _runs_temporal(pid: int) -> bool:
     return any(int(row.split()[0]) == pid and b"start-dev" in row for row in out.splitlines())
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("arguments", [("--help",), ("world", "operations", "--json"), ("chat", "-m", "hello")])
 async def test_a_full_disk_is_a_one_line_error(
     commands: Commands, running: Running, arguments: tuple[str, ...]
@@ -239,6 +241,7 @@ async def test_a_full_disk_is_a_one_line_error(
     assert (ran.code, ran.err) == (1, "error: standard output: No space left on device\n")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("arguments", [("--help",), ("chat", "--json", "-m", "hello", "-m", "hello")])
 async def test_a_closed_pipe_is_not_an_error(commands: Commands, running: Running, arguments: tuple[str, ...]) -> None:
     assert running.endpoints

@@ -136,6 +136,7 @@ async def test_its_tools_fulfil_the_contract(tool: Declared, args: BaseModel, wo
         assert await check_tool(tool, sample, world) == []
 
 
+@pytest.mark.full_only(like="test_a_script_runs")
 def test_it_runs_as_a_program() -> None:
     program = Path(reference_article.__file__)
     ran = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=600, check=False)

@@ -63,6 +63,7 @@ def test_its_own_tests_pass_from_the_wheel(
         print("", *(line for line in output.splitlines() if line.startswith("plans:") or " passed" in line), sep="\n")  # noqa: T201 - shows which plans ran
 
 
+@pytest.mark.full_only(like="test_make_chat_fails_only_for_errors")
 def test_a_chat_serves_the_tools_of_an_installed_pack(python: Path, tmp_path: Path) -> None:
     shop = {
         "RETAIL_DESK_DATABASE": f"sqlite:///{tmp_path}/shop.db",

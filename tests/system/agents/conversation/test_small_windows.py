@@ -77,6 +77,7 @@ def _calls(last: BaseMessage, prompt: str) -> list[tuple[str, JsonObject]]:
     return []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("known", [True, False], ids=["by its profile", "by its error"])
 async def test_no_turn_fails_and_the_first_order_can_still_be_revoked(
     temporal_local: Client, providers: WorldUnderTest, known: bool, full: bool

@@ -135,6 +135,7 @@ async def test_an_unreachable_provider_ends_the_turn_with_one_line(
     assert await saga_env.world.ledger() == []
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_silent_provider_times_out_and_is_retried(
     saga_env: DemoEnv, provider: Provider, kind: str, monkeypatch: pytest.MonkeyPatch

@@ -60,6 +60,7 @@ async def test_a_call_interrupted_by_a_kill_is_executed_again(tmp_path: Path) ->
             assert (await world.post("inventory.reserve", "k", plan="small")).status_code == 200
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGINT])
 async def test_the_process_stops_cleanly_on_a_signal(signal_number: signal.Signals) -> None:
     with world_process() as (process, _):

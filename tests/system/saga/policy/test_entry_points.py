@@ -78,6 +78,7 @@ MATRIX = [
 ]
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize(("case", "entry_point"), MATRIX)
 async def test_a_rule_holds_at_an_entry_point(
     entry_points: EntryPoints, account: str, entry_point: str, case: Case

@@ -103,7 +103,8 @@ async def test_a_charge_that_is_repeated_in_another_message_is_made_once(saga_en
     assert await saga_env.world.active_effects() == []
 
 
-@pytest.mark.parametrize("first", [(), (RESERVE,)], ids=["nothing done", "something done"])
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("first", [(RESERVE,), ()], ids=["something done", "nothing done"])
 async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
     saga_env: DemoEnv, script: Script, first: tuple[ScriptStep, ...]
 ) -> None:
@@ -116,6 +117,7 @@ async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
     assert await saga_env.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_a_model_that_repeats_a_refused_call_is_stopped_and_undone")
 async def test_a_model_that_never_ends_is_stopped(saga_env: DemoEnv, script: Script) -> None:
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, *[QUOTE] * 50))).result()
 

@@ -178,6 +178,7 @@ async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
     assert await served.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_two_customers_order_at_once_and_see_only_their_own")
 async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
     async with with_policy(served, Policy(approvals={"capture_payment": "always"}, four_eyes=True)) as strict:
         await order_with_four_eyes(page, strict)

@@ -85,8 +85,9 @@ async def end_of(env: SagaEnv, steps: list[PlannedStep], *, terminated: bool) ->
     return (await settled(env.client, report)).state
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("url", ["sqlite", "postgresql"], indirect=True)
+@pytest.mark.parametrize("url", ["postgresql", "sqlite"], indirect=True)
 async def test_every_balance_is_that_of_the_committed_sagas(
     workers: Workers, other: OtherProgram, full: bool, pytestconfig: pytest.Config
 ) -> None:
