@@ -20,7 +20,9 @@ async def test_an_identified_customer_may_name_only_her_own_order(
 ) -> None:
     identify = ScriptCall(tool="find_user_id_by_email", args={"email": "ada@example.com"})
     lookups = [ScriptCall(tool="get_order_details", args={"order_id": order}) for order in (ANOTHER_ORDER, HER_ORDER)]
-    model = script(ScriptStep(calls=(identify,)), ScriptStep(calls=(*lookups,)), ScriptStep(say="Found one."))
+    # One call in each message: parallel calls get their verdicts in the order in which their checks end.
+    steps = [ScriptStep(calls=(call,)) for call in (identify, *lookups)]
+    model = script(*steps, ScriptStep(say="Found one."))
 
     turn = await (await saga_env.start_turn("Where are my orders?", model=model, graph=desk)).result()
 

@@ -158,6 +158,7 @@ async def test_an_approval_continues_the_saga_and_counts_once(trip: Trip) -> Non
     assert trip.booked_and_cancelled == (["flight", "hotel"], [])
 
 
+@pytest.mark.sampled(every=2)
 async def test_a_new_message_rolls_back_an_interrupted_run_and_is_answered(trip: Trip) -> None:
     assert "__interrupt__" in await trip.say("book:flight buy:hotel")
 
@@ -175,6 +176,7 @@ async def test_a_cancelled_run_is_rolled_back(trip: Trip) -> None:
     assert trip.booked_and_cancelled == ([], ["flight"])
 
 
+@pytest.mark.sampled(every=2)
 async def test_a_rejected_message_leaves_the_run_alone(trip: Trip) -> None:
     first = await trip.stop_at_gate()
 
@@ -186,6 +188,7 @@ async def test_a_rejected_message_leaves_the_run_alone(trip: Trip) -> None:
     assert trip.booked_and_cancelled == (["flight", "hotel"], [])
 
 
+@pytest.mark.sampled(every=2)
 async def test_an_enqueued_message_has_a_saga_of_its_own(trip: Trip) -> None:
     await trip.stop_at_gate()
 
@@ -207,6 +210,7 @@ async def test_a_message_that_replaces_a_run_rolls_it_back(trip: Trip, strategy:
     assert trip.booked_and_cancelled == (["train"], ["flight"])
 
 
+@pytest.mark.sampled(every=2)
 async def test_a_redelivered_request_is_run_once_and_its_key_does_not_stick(trip: Trip) -> None:
     config = {"configurable": {"idempotency_key": trip.thread}}
     first, again = [await trip.say("book:flight", config=config) for _ in range(2)]
@@ -217,6 +221,7 @@ async def test_a_redelivered_request_is_run_once_and_its_key_does_not_stick(trip
     assert trip.booked_and_cancelled == (["flight", "flight"], [])
 
 
+@pytest.mark.sampled(every=2)
 async def test_after_random_edits_the_provider_has_exactly_the_branchs_effects(trip: Trip, full: bool) -> None:
     chance = random.Random(trip.graph)  # noqa: S311 - a fixed sequence
     for no in range(60 if full else 8):

@@ -37,6 +37,15 @@ CASES = [
         ((None, False), ("async", False), ("async", True), ("exit", True)),
     )
 ]
+SAMPLE = [
+    Case("bare", "hotel", "landed", "async", resumed=True),
+    Case("bare", "flight", "after", None, resumed=False),
+    Case("probed", "hotel", "begun", "async", resumed=False),
+    Case("probed", "flight", "landed", "exit", resumed=True),
+    Case("keyed", "hotel", "before", "async", resumed=True),
+    Case("keyed", "hotel", "landed", "async", resumed=True),
+]
+"""Each kind of tool, call, moment and checkpoint, and each ending."""
 
 
 @asynccontextmanager
@@ -92,7 +101,7 @@ async def _judge(client: Client, case: Case, folder: Path) -> str:
 
 
 async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_path: Path, full: bool) -> None:
-    settings, cases = settings_for(temporal_local, tmp_path), CASES if full else CASES[4::9]
+    settings, cases = settings_for(temporal_local, tmp_path), CASES if full else SAMPLE
 
     def resume(case: Case) -> None:
         with suppress(SagaRolledBack):

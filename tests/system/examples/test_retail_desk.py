@@ -17,6 +17,9 @@ DESK = ROOT / "examples" / "retail_desk"
 PROGRAMS = ("temporal", "temporal-test-server")
 """Programs installed by ``countermand[embedded]``."""
 
+SAMPLE = ("(concurrent_plans and gold)", "another_writer", "test_ownership", "is_refused", "has_a_sample")
+"""Without ``--full``: plans that commit next to plans that fail, a conflict, and the rules of the shop."""
+
 
 def run(*program: str | Path, cwd: Path, **more: str) -> str:
     """Run a program without this repository on its path, check that it succeeds, and return its output."""
@@ -55,15 +58,15 @@ def test_its_own_tests_pass_from_the_wheel(
     for module in run(python, "-c", where, cwd=tmp_path).split():
         assert Path(module).is_relative_to(python.parents[1])
 
-    output = run(
-        python, "-m", "pytest", *(["--full"] if full else []), cwd=tmp_path, SHARED_CASES=str(cases.shared_folder())
-    )
+    chosen = ("--full",) if full else ("-k", " or ".join(SAMPLE))
+
+    output = run(python, "-m", "pytest", *chosen, cwd=tmp_path, SHARED_CASES=str(cases.shared_folder()))
 
     with capsys.disabled():
         print("", *(line for line in output.splitlines() if line.startswith("plans:") or " passed" in line), sep="\n")  # noqa: T201 - shows which plans ran
 
 
-@pytest.mark.full_only(like="test_make_chat_fails_only_for_errors")
+@pytest.mark.full_only(like="test_with_the_pack_installed_as_an_entry_point_a_saga_is_revoked")
 def test_a_chat_serves_the_tools_of_an_installed_pack(python: Path, tmp_path: Path) -> None:
     shop = {
         "RETAIL_DESK_DATABASE": f"sqlite:///{tmp_path}/shop.db",

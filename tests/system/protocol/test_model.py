@@ -1,13 +1,10 @@
 """The model of the saga protocol: no violation with all rules, one without each, and the page that shows them."""
 
-from itertools import islice
 from pathlib import Path
 
 from tests.protocol.tables import SMALL, removals, searches
 
 PAGE = (Path(__file__).parents[3] / "docs/concepts/protocol.md").read_text("utf-8").splitlines()
-SAMPLED_ROWS = 8
-"""The table's head and its first six rules. Each rule needs a search of its own."""
 
 
 def test_no_state_violates_an_invariant_and_the_page_shows_how_many_there_are() -> None:
@@ -17,7 +14,7 @@ def test_no_state_violates_an_invariant_and_the_page_shows_how_many_there_are() 
     assert all(row.endswith("| none |") for row in rows[2:])
 
 
-def test_every_rule_is_needed_and_the_page_shows_why(full: bool) -> None:
-    rows = list(islice(removals(), None if full else SAMPLED_ROWS))
+def test_every_rule_is_needed_and_the_page_shows_why() -> None:
+    rows = list(removals())
 
     assert [row for row in rows if row not in PAGE] == []

@@ -4,7 +4,9 @@ import asyncio
 import json
 import uuid
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from axe_playwright_python.async_playwright import Axe
@@ -24,6 +26,8 @@ from tests.support.servers.redis_servers import RedisServer
 from tests.support.servers.web_servers import DEADLINE, HEADERS, ORDER, TOKEN, Served, serve, with_policy
 
 expect.set_options(timeout=DEADLINE)
+
+THEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 
 _RECORD_UNDOS = """
 window.undone = [];
@@ -326,7 +330,7 @@ async def test_a_page_catches_up_after_every_interruption(
         assert await page.locator(".step").count() == 9
 
 
-async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served) -> None:
+async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, full: bool) -> None:
     await served.world.fault("dns.register", "http_503")
     await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
@@ -342,6 +346,8 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     context.set_default_timeout(DEADLINE)
     page = await context.new_page()
     session = ticket.saga_id.partition("/")[0]
+    # An analysis takes a second, so the sample has the pages in one theme and the other by turns.
+    themes = cycle(THEMES)
     for path, ready in {
         "/": ".examples",
         f"/chat/{session}": ".turn",
@@ -353,7 +359,7 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     }.items():
         await page.goto(path)
         await page.locator(ready).first.wait_for()
-        for theme in ("light", "dark"):
+        for theme in THEMES if full else (next(themes),):
             await page.emulate_media(color_scheme=theme)
             violations = Findings.model_validate((await Axe().run(page)).response).violations
             assert [rule.id for rule in violations if rule.impact in {"serious", "critical"}] == [], (path, theme)
