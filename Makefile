@@ -86,8 +86,9 @@ unit: $(DEV) ## the tests that need no server (seconds)
 system-programs: $(DEV) ## install the system tier's programs from conda-forge, and as root from Debian
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
 
+# Four processes keep two cores busy, because these tests wait for leases and timeouts a third of their time.
 test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, killed processes, sandboxes, wheels, mutations
-	$(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
+	$(BIN)/python -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
 
 test-all: system-programs test test-system ## the tests of all three tiers
 

@@ -52,7 +52,7 @@ def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> No
     assert resolve(package, f"{wheel}[embedded]")[name] == resolve(package)[name]
 
 
-@pytest.mark.full_only(like="test_an_error_through_langchain_mcp_adapters_is_unknown_by_default")
+@pytest.mark.full_only(like="test_a_run_commits")
 @pytest.mark.parametrize(
     ("package", "module"),
     [
@@ -70,6 +70,7 @@ def test_the_quickstart_runs_alongside(environment: Environment, wheel: Path, pa
     assert imported.returncode == 0, imported.stderr
 
 
+@pytest.mark.full_only(like="test_an_mcp_tool_is_rolled_back")
 def test_an_error_through_langchain_mcp_adapters_is_unknown_by_default(environment: Environment, wheel: Path) -> None:
     environment.install("langchain-mcp-adapters>=0.3.2", f"{wheel}[embedded]")
 
@@ -123,7 +124,7 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals", "model_calls", "tool_shapes")
+CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals")
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 

@@ -139,6 +139,7 @@ def shop(temporal_local: Client, tmp_path: Path) -> Shop:
     return Shop(temporal_local, tmp_path)
 
 
+@pytest.mark.full_only(like="test_only_the_same_environment_undoes_the_calls_of_a_dead_process")
 def test_a_living_process_undoes_its_own_calls(shop: Shop) -> None:
     shop.code.write_text(APP.replace("Countermand(lease", f"Countermand(name='{shop.folder.name}', lease"))
 

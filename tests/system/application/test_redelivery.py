@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
@@ -50,9 +51,10 @@ class Server:
         return under_way
 
 
+@pytest.mark.full_only(like="test_each_action_has_its_effect_once")
 async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_path: Path, full: bool) -> None:
     chance, settings = random.Random(54), settings_for(temporal_local, tmp_path)  # noqa: S311 - a fixed sequence
-    texts = {f"event-{no}": f"make:{tmp_path}/{no}a make:{tmp_path}/{no}b" for no in range(200 if full else 5)}
+    texts = {f"event-{no}": f"make:{tmp_path}/{no}a make:{tmp_path}/{no}b" for no in range(200 if full else 12)}
     # The deliveries of an event are close together, so that they meet in different processes.
     placed = [(no + 3 * chance.random(), event) for no, event in enumerate(texts.items()) for _ in range(no % 5 + 1)]
     events, answers = [event for _, event in sorted(placed)], defaultdict[str, list[tuple[str, str]]](list)
@@ -60,7 +62,7 @@ async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_pat
 
     async def keep_serving() -> None:
         while events:
-            cut_off = await Server(settings, answers).serve(events, answers=chance.randint(2, 24 if full else 4))
+            cut_off = await Server(settings, answers).serve(events, answers=chance.randint(2, 24 if full else 8))
             seen.update(kills=cut_off > 0, cut_off=cut_off)
 
     async with Countermand(name="webhook", settings=settings) as survivor:

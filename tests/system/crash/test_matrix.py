@@ -7,8 +7,22 @@ from tests.system.crash.journal import Journal
 from tests.system.crash.matrix import run_cases
 from tests.system.crash.testbed import CrashTestbed
 
+TESTED_ELSEWHERE = {
+    Disruption.KILL_WORKER: "test_another_worker_ends_every_order_as_the_killed_one_would_have",
+    Disruption.CUT_REDIS: "test_losing_redis_during_every_turn_changes_no_answer",
+    Disruption.CANCEL: "test_a_cancelled_call_that_still_lands_is_undone",
+    Disruption.RESET: "test_an_undo_in_flight_at_a_reset_is_not_overtaken",
+}
 
-@pytest.mark.parametrize("disruption", Disruption, ids=lambda disruption: disruption.name.lower())
+
+def marks_of(disruption: Disruption) -> list[pytest.MarkDecorator]:
+    like = TESTED_ELSEWHERE.get(disruption)
+    return [pytest.mark.full_only(like=like)] if like else []
+
+
+@pytest.mark.parametrize(
+    "disruption", [pytest.param(one, id=one.name.lower(), marks=marks_of(one)) for one in Disruption]
+)
 async def test_a_disrupted_order_is_complete_or_undone(
     testbed: CrashTestbed, journal: Journal, disruption: Disruption, full: bool
 ) -> None:

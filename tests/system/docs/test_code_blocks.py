@@ -7,6 +7,8 @@ import runpy
 import subprocess
 import sys
 import uuid
+from collections.abc import Iterable
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -40,9 +42,10 @@ async def test_a_script_runs(script: Block, tmp_path: Path, capsys: pytest.Captu
         assert f"quickstart.py\n{capsys.readouterr().out}```" in (ROOT / "README.md").read_text("utf-8")
 
 
-def test_the_tutorial_works_to_its_end() -> None:
+def follow(blocks: Iterable[Block]) -> int:
+    """Write the files and run the commands; returns how many outputs were compared."""
     outputs = 0
-    for block in blocks_of(ROOT / "docs/tutorial.md"):
+    for block in blocks:
         if block.file_name:
             Path(block.file_name).write_text(block.text, "utf-8")
         for command, shown in re.findall(r"^\$ (.*)\n([^$]*)", block.text, re.MULTILINE):
@@ -50,8 +53,18 @@ def test_the_tutorial_works_to_its_end() -> None:
             for part in shown.strip().split("…"):
                 assert part in " ".join(ran.stdout.split()), ran
             outputs += bool(shown)
+    return outputs
 
-    assert outputs == 7
+
+def test_the_tutorial_works_up_to_its_first_check() -> None:
+    blocks = blocks_of(ROOT / "docs/tutorial.md")
+
+    assert follow(takewhile(lambda block: "$ countermand check" not in block.text, blocks)) == 3
+
+
+@pytest.mark.full_only(like="test_the_tutorial_works_up_to_its_first_check")
+def test_the_tutorial_works_to_its_end() -> None:
+    assert follow(blocks_of(ROOT / "docs/tutorial.md")) == 7
 
 
 def write_the_tutorial(changed: dict[str, str]) -> None:
@@ -69,7 +82,7 @@ def test_check_runs_no_tool_unless_somebody_has_agreed() -> None:
     assert (ran.returncode, "will really run" in ran.stderr, Path("agency.db").exists()) == (2, True, False)
 
 
-@pytest.mark.full_only(like="test_the_tutorial_works_to_its_end")
+@pytest.mark.full_only(like="test_the_tutorial_works_up_to_its_first_check")
 def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
     files = {"model.py": 'model = "openai:smollm2"'}

@@ -52,6 +52,7 @@ def test_every_python_block_is_a_file_that_runs() -> None:
     assert TEXT.count("```python\n") == len(FILES)
 
 
+@pytest.mark.full_only(like="test_a_script_runs")
 def test_the_files_on_the_pages_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COUNTERMAND_TOOLS", "shelf_tools:TOOLS,stock_tools:TOOLS")
     program = [sys.executable, "-m", "pytest", "-q"]

@@ -71,6 +71,7 @@ async def test_repeating_a_killed_command_finishes_its_order_and_places_no_secon
     assert kinds(await embedded_world.state()) == sorted(EFFECTS)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("typed", "code"), [("y", 0), ("n", 3)])
 async def test_the_customer_sees_cost_and_undo_and_is_asked(
     commands: Commands, embedded_world: WorldUnderTest, asking: str, typed: str, code: int

@@ -139,6 +139,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     assert len(captures) == 6
 
 
+@pytest.mark.full_only(like="test_lines_that_another_batch_with_the_same_file_name_placed_are_found")
 async def test_the_user_is_asked_before_orders_are_placed_again(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:

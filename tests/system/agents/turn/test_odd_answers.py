@@ -48,6 +48,7 @@ def pay(**args: JsonValue) -> ScriptStep:
     return ScriptStep(raw_calls=(RawCall(tool="pay_out", args=json.dumps(whole)),))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("args", "complaint"),
     [

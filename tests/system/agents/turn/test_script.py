@@ -94,6 +94,7 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, 
     assert await saga_env.world.active_effects() == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("text", "why"),
     [

@@ -180,7 +180,7 @@ def test_the_invariants_hold_for_any_sequence_of_calls(url: str, full: bool) -> 
 
         Machine.http = http
         few = settings(
-            max_examples=100 if full else 10,
+            max_examples=100 if full else 4,
             stateful_step_count=25,
             deadline=None,
             suppress_health_check=[HealthCheck.too_slow],

@@ -126,6 +126,7 @@ async def test_an_invalid_setting_in_a_file_is_named(commands: Commands) -> None
     )
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("sign", [signal.SIGINT, signal.SIGTERM])
 async def test_servers_that_are_stopped_while_they_start_leave_no_process(
     commands: Commands, sign: signal.Signals

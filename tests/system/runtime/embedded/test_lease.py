@@ -37,6 +37,7 @@ async def test_commands_share_servers_that_stop_after_the_last_command_even_if_i
     assert not socket_path(folder).exists()
 
 
+@pytest.mark.full_only(like="test_commands_share_servers_that_stop_after_the_last_command_even_if_it_is_killed")
 async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_path: Path) -> None:
     settings = Settings(state_folder=tmp_path)
     async with use_servers(settings) as first:

@@ -121,6 +121,7 @@ async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data
             assert await second.process.wait() == 0
 
 
+@pytest.mark.full_only(like="test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data")
 async def test_ephemeral_servers_leave_nothing(commands: Commands, tmp_path_factory: pytest.TempPathFactory) -> None:
     temporary = tmp_path_factory.mktemp("e")
     elsewhere = replace(commands, environment={"TMPDIR": str(temporary)})

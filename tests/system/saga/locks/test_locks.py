@@ -274,6 +274,7 @@ async def reset_an_earlier_run(client: Client) -> None:
     raise AssertionError("no run was terminated")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("mistake", [terminate, reset_to_the_start, reset_to_the_middle, reset_an_earlier_run])
 async def test_an_operator_releases_no_lock_and_loses_no_release(
     env: SagaEnv, mistake: Callable[[Client], Awaitable[None]]

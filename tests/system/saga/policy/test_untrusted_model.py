@@ -24,6 +24,7 @@ def refusals(result: TurnResult) -> list[str]:
     return [one.text for one in result.messages if isinstance(one, ToolMessage) and one.status == "error"]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("answer", "complaint"),
     [

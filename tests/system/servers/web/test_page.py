@@ -70,6 +70,7 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     assert len(await served.world.active_effects()) > 0
 
 
+@pytest.mark.full_only(like="test_a_committed_saga_is_revoked")
 async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     page: Page, served: Served, tmp_path: Path
 ) -> None:
@@ -131,6 +132,7 @@ async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> No
     assert await served.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Served) -> None:
     await asyncio.gather(*(served.say("hello " * 40) for _ in range(6)))
     await page.set_viewport_size({"width": 360, "height": 640})
@@ -226,6 +228,7 @@ async def test_a_message_can_be_written_while_the_conversation_loads(page: Page,
     await expect(page.locator(".answer").last).to_contain_text("Say yes")
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
     await served.world.fault("dns.register", "decline")
     await served.world.fault("cloud.terminate_cluster", "decline")
@@ -254,6 +257,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Served) -> None:
     async def upload(content: str) -> None:
         file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=content.encode())
@@ -279,7 +283,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 @pytest.mark.parametrize("size", [(360, 740), (1200, 800)])
 async def test_the_end_of_a_conversation_is_above_the_composer(
     page: Page, served: Served, size: tuple[int, int]

@@ -26,7 +26,8 @@ from tests.support.sql.bank import SCHEMA, TOOLS, step
 from tests.support.sql.calls import OtherProgram
 
 SERVED = TOOLS
-ACCOUNTS, OPENING, AT_ONCE = range(10), 100, 32
+ACCOUNTS = range(10)
+OPENING = 100
 STOCK = 10
 """The row that a swarm sells from."""
 
@@ -92,7 +93,8 @@ async def test_every_balance_is_that_of_the_committed_sagas(
     workers: Workers, other: OtherProgram, full: bool, pytestconfig: pytest.Config
 ) -> None:
     random, env = Random(pytestconfig.getoption("--hypothesis-seed")), workers.env  # noqa: S311 - test data
-    transfers, sales, kill_every = (1_000, 200, 250) if full else (36, 8, 40)
+    transfers, sales, kill_every = (1_000, 200, 250) if full else (18, 4, 18)
+    at_once = 32 if full else 12
     amounts = [random.randint(1, 60) for _ in range(transfers)]
     postings = [dict(zip(random.sample(ACCOUNTS, 2), (-amount, amount), strict=True)) for amount in amounts]
     todo = enumerate([*postings, *[{STOCK: -1}] * sales], start=1)
@@ -108,7 +110,7 @@ async def test_every_balance_is_that_of_the_committed_sagas(
             ends[state] += 1
             expected.update(posting if state == SagaState.COMMITTED else {})
 
-    await asyncio.gather(*(teller() for _ in range(AT_ONCE)))
+    await asyncio.gather(*(teller() for _ in range(at_once)))
 
     print(dict(ends))  # noqa: T201 - for ``pytest -s``
     balances = other.column("SELECT balance FROM accounts ORDER BY id")
