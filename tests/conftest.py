@@ -69,15 +69,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         or any("::" in name for name in config.args)
     ):
         return
-    if "full_only" not in config.getoption("markexpr"):
-        items[:] = [item for item in items if item.get_closest_marker("full_only") is None]
     case_numbers: dict[str, Iterator[int]] = defaultdict(count)
-    items[:] = [
-        item
-        for item in items
-        if (sampled := item.get_closest_marker("sampled")) is None
-        or next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] == 0
-    ]
+
+    def is_left_out(item: pytest.Item) -> bool:
+        if item.get_closest_marker("full_only"):
+            return "full_only" not in config.option.markexpr
+        if sampled := item.get_closest_marker("sampled"):
+            return next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] != 0
+        return False
+
+    left_out = dict.fromkeys(filter(is_left_out, items))
+    items[:] = [item for item in items if item not in left_out]
+    config.hook.pytest_deselected(items=list(left_out))
 
 
 def pytest_collection_finish() -> None:
