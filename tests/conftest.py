@@ -62,7 +62,7 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Thin out the matrices that are marked as ``sampled``, unless they run in full or single tests are selected."""
+    """Leave out ``full_only`` tests and thin out ``sampled`` matrices, except in a full run or of single tests."""
     if (
         config.getoption("--full")
         or config.getoption("--lf", default=False)
@@ -70,12 +70,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     ):
         return
     case_numbers: dict[str, Iterator[int]] = defaultdict(count)
-    items[:] = [
-        item
-        for item in items
-        if (sampled := item.get_closest_marker("sampled")) is None
-        or next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] == 0
-    ]
+
+    def is_left_out(item: pytest.Item) -> bool:
+        if item.get_closest_marker("full_only"):
+            return "full_only" not in config.option.markexpr
+        if sampled := item.get_closest_marker("sampled"):
+            return next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] != 0
+        return False
+
+    left_out = dict.fromkeys(filter(is_left_out, items))
+    items[:] = [item for item in items if item not in left_out]
+    config.hook.pytest_deselected(items=list(left_out))
 
 
 def pytest_collection_finish() -> None:

@@ -14,6 +14,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaRolledBack, SagaState
@@ -36,6 +37,15 @@ CASES = [
         ((None, False), ("async", False), ("async", True), ("exit", True)),
     )
 ]
+SAMPLE = [
+    Case("bare", "hotel", "landed", "async", resumed=True),
+    Case("bare", "flight", "after", None, resumed=False),
+    Case("probed", "hotel", "begun", "async", resumed=False),
+    Case("probed", "flight", "landed", "exit", resumed=True),
+    Case("keyed", "hotel", "before", "async", resumed=True),
+    Case("keyed", "hotel", "landed", "async", resumed=True),
+]
+"""Each kind of tool, call, moment and checkpoint, and each ending."""
 
 
 @asynccontextmanager
@@ -91,7 +101,7 @@ async def _judge(client: Client, case: Case, folder: Path) -> str:
 
 
 async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_path: Path, full: bool) -> None:
-    settings, cases = settings_for(temporal_local, tmp_path), CASES if full else CASES[4::9]
+    settings, cases = settings_for(temporal_local, tmp_path), CASES if full else SAMPLE
 
     def resume(case: Case) -> None:
         with suppress(SagaRolledBack):
@@ -114,6 +124,7 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
     assert endings.keys() == {"complete", "undone", "in doubt"}
 
 
+@pytest.mark.full_only(like="test_after_random_edits_the_provider_has_exactly_the_branchs_effects")
 async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effects(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:
@@ -149,6 +160,7 @@ async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effect
     assert seen["kills"]
 
 
+@pytest.mark.full_only(like="test_another_process_undoes_for_the_right_tenant")
 async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local: Client, tmp_path: Path) -> None:
     settings, case = settings_for(temporal_local, tmp_path), Case("bare", "hotel", "after", "sync", resumed=False)
     async with _module(settings, killed_app.__name__) as victims:

@@ -4,7 +4,9 @@ import asyncio
 import json
 import uuid
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from axe_playwright_python.async_playwright import Axe
@@ -24,6 +26,8 @@ from tests.support.servers.redis_servers import RedisServer
 from tests.support.servers.web_servers import DEADLINE, HEADERS, ORDER, TOKEN, Served, serve, with_policy
 
 expect.set_options(timeout=DEADLINE)
+
+THEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 
 _RECORD_UNDOS = """
 window.undone = [];
@@ -66,6 +70,7 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     assert len(await served.world.active_effects()) > 0
 
 
+@pytest.mark.full_only(like="test_a_committed_saga_is_revoked")
 async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     page: Page, served: Served, tmp_path: Path
 ) -> None:
@@ -127,6 +132,7 @@ async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> No
     assert await served.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Served) -> None:
     await asyncio.gather(*(served.say("hello " * 40) for _ in range(6)))
     await page.set_viewport_size({"width": 360, "height": 640})
@@ -178,6 +184,7 @@ async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
     assert await served.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_two_customers_order_at_once_and_see_only_their_own")
 async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
     async with with_policy(served, Policy(approvals={"capture_payment": "always"}, four_eyes=True)) as strict:
         await order_with_four_eyes(page, strict)
@@ -221,6 +228,7 @@ async def test_a_message_can_be_written_while_the_conversation_loads(page: Page,
     await expect(page.locator(".answer").last).to_contain_text("Say yes")
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
     await served.world.fault("dns.register", "decline")
     await served.world.fault("cloud.terminate_cluster", "decline")
@@ -249,6 +257,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")
 
 
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Served) -> None:
     async def upload(content: str) -> None:
         file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=content.encode())
@@ -274,7 +283,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 @pytest.mark.parametrize("size", [(360, 740), (1200, 800)])
 async def test_the_end_of_a_conversation_is_above_the_composer(
     page: Page, served: Served, size: tuple[int, int]
@@ -325,7 +334,7 @@ async def test_a_page_catches_up_after_every_interruption(
         assert await page.locator(".step").count() == 9
 
 
-async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served) -> None:
+async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, full: bool) -> None:
     await served.world.fault("dns.register", "http_503")
     await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
@@ -341,6 +350,8 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     context.set_default_timeout(DEADLINE)
     page = await context.new_page()
     session = ticket.saga_id.partition("/")[0]
+    # An analysis takes a second, so the sample has the pages in one theme and the other by turns.
+    themes = cycle(THEMES)
     for path, ready in {
         "/": ".examples",
         f"/chat/{session}": ".turn",
@@ -352,7 +363,7 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     }.items():
         await page.goto(path)
         await page.locator(ready).first.wait_for()
-        for theme in ("light", "dark"):
+        for theme in THEMES if full else (next(themes),):
             await page.emulate_media(color_scheme=theme)
             violations = Findings.model_validate((await Axe().run(page)).response).violations
             assert [rule.id for rule in violations if rule.impact in {"serious", "critical"}] == [], (path, theme)
