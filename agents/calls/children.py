@@ -59,13 +59,20 @@ class Children:
         self._lock = threading.RLock()
 
     def begin_attempt(self, attempt: Task) -> None:
-        """Record that the task starts, or is retried."""
+        """Record that the task starts, is resumed, or is retried."""
         with self._lock:
             self._attempts.append(attempt)
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt
             for failed in self._failed.values():
                 failed.clear()
+            is_retry = len(self._attempts) > 1
+            # A retry runs all its children again. A resumed task continues those of series 0.
+            self._memo.leave_children(attempt.position, lambda child: is_retry or not self._may_continue(child))
+            for child in () if is_retry else self._memo.holding_children(attempt.position):
+                # No callback will show that the stored result of a ``@task`` is used.
+                if child.kind == "task" and self._may_continue(child):
+                    self._reach(child)
 
     def number_with(self, counters: Counters) -> None:
         """Replace LangGraph's counters, unless that is done. This is in time for any subgraph, but for no ``@task``."""
@@ -77,13 +84,12 @@ class Children:
             if drawn > self._memo.misnumbered.get(self._task_id, drawn):
                 self._stop_misnumbered()
             if len(self._attempts) == 1:
-                for number in range(drawn):
-                    self._reach(Child("task", number))
                 return
             self._next["graph"] = self._first_of_attempt
             if drawn:
                 # An earlier attempt may have used stored results, and this one has then counted on from those.
                 self._counted_on = set()
+                self._memo.move_to_parent(self._attempts[-1].position)
                 self._failed["task"].add(_NO_CHILD)
             else:
                 self._next["task"] = self._first_of_attempt
@@ -102,8 +108,12 @@ class Children:
                 del self._memo.misnumbered[self._task_id]
 
     def parent_returned(self) -> None:
-        """Record that the task has returned."""
-        if not self._next and self._task_id in self._memo.misnumbered:
+        """Record that the task has returned. Its result has nothing of the children that it has not reached."""
+        with self._lock:
+            unused = [Child(kind, number) for kind, number in self._next.items()]
+        for child in unused:
+            self._leave_from(child)
+        if not unused and self._task_id in self._memo.misnumbered:
             self._stop_misnumbered()
 
     def set_failed(self, child: Child) -> None:
@@ -137,8 +147,16 @@ class Children:
         self._next[kind] = series * SERIES_LENGTH + unused.place
         self._failed[kind].clear()
         # Before a pause, the task may have gone on from here without this failure.
+        self._leave_from(unused)
+
+    def _leave_from(self, first: Child) -> None:
         position = self._attempts[-1].position
-        self._memo.leave_children(position, lambda child: child.kind == kind and child.place >= unused.place)
+        self._memo.leave_children(position, lambda child: child.kind == first.kind and child.place >= first.place)
+
+    def _may_continue(self, child: Child) -> bool:
+        """Whether a resumed task comes to a child, unless one of its earlier children fails."""
+        first_misnumbered = self._memo.misnumbered.get(self._task_id, SERIES_LENGTH)
+        return child.number < (first_misnumbered if child.kind == "task" else SERIES_LENGTH)
 
     def _fail_from_outside(self, child: Child) -> None:
         """Record that a runnable or a tool has failed after it has run a child. Its retry runs the child again."""

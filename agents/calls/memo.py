@@ -221,7 +221,9 @@ class CallMemo:
     @property
     def is_empty(self) -> bool:
         """Whether a run that resumes this one could do without it."""
-        return not (self.entries or self.unfinished.stops or self.misnumbered)
+        # The calls of a saga that it finishes can be read from that saga again.
+        entries = [entry for entry in self.entries if not (self.finishes and entry.committed_in)]
+        return not (entries or self.unfinished.stops or self.misnumbered)
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.
@@ -301,25 +303,19 @@ class CallMemo:
                 changes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {"released": state[0]}
         return changes
 
-    def task_started(self, position: Position, *, retried: bool) -> None:
-        """Record that a task starts. If it has run before, release its calls and those of later supersteps.
+    def task_started(self, position: Position) -> None:
+        """Record that a task starts. If it has run before, release its own calls and those of later supersteps.
 
-        Args:
-            position: The task's position.
-            retried: Whether this is a retry, which runs all its children again. A resumed task may continue those of
-                series 0, whose own tasks then tell which calls they make again.
+        Its ``@task``s and subgraphs may continue, so ``Children`` says what becomes of their calls.
         """
-
-        def is_left(child: Child) -> bool:
-            return retried or child.series != 0
-
         with self._lock:
             self._failed_tasks.discard(position)
             for entry in self.entries:
                 entry.release(lambda made_at: _is_replaced(made_at, by=position))
-                if not (retried or self._is_loose(entry)):
-                    _assume_stored_task(entry, position)
-            self.leave_children(position, is_left)
+                if _is_handled(entry.position, by=position):
+                    # Its refusals stand, since the handler need not try them again.
+                    entry.abandon()
+                entry.drop_holders(lambda holder: _is_handled(holder, by=position))
 
     def task_failed(self, position: Position) -> None:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
@@ -343,6 +339,20 @@ class CallMemo:
                 if child is not None and is_left(child):
                     entry.released = True
         self.unfinished.leave_children(parent, is_left)
+
+    def holding_children(self, parent: Position) -> set[Child]:
+        """The children of a task whose stored results hold calls."""
+        with self._lock:
+            holders = (holder for entry in self.entries for holder in entry.held_by)
+            return {child for holder in holders if (child := child_of(parent, holder))}
+
+    def move_to_parent(self, parent: Position) -> None:
+        """Count the released calls of a task's children as its own, so that no new child is parallel to them."""
+        with self._lock:
+            for entry in self.entries:
+                if entry.released and child_of(parent, entry.position):
+                    entry.position = parent
+                    entry.held_by = ()
 
     def child_reached(self, parent: Position, child: Child) -> Entry | None:
         """Give a child the calls that its stored result holds, since its parent is about to continue or use it.
@@ -435,7 +445,7 @@ class CallMemo:
                 if self._may_claim(entry, position) or (only_call and entry.position == position)
             ]
             if repeated:
-                entry = min(repeated, key=lambda entry: _distance(entry.position, position))
+                entry = min(repeated, key=lambda entry: _distance(entry, position))
                 entry.claim(position)
                 entry.running = True
                 entry.superseded = False
@@ -608,26 +618,19 @@ def _is_replaced(made_at: Position, *, by: Position) -> bool:
     level, *below = made_at[len(parent) :]
     if level == task:
         return not below or below[0].graph.startswith(DETACHED)
-    # A node and its error handler take each other's place.
-    return level.step > task.step or level.handles(task) or task.handles(level)
+    return level.step > task.step or level.handles(task)
 
 
-def _assume_stored_task(entry: Entry, parent: Position) -> None:
-    """Move a call from a retry's ``@task`` to that of the first attempt, whose result the resumed parent will get.
-
-    No callback shows that result being used. But both attempts have made the call, so the resumed one will too.
-    """
-    current = child_of(parent, entry.position)
-    if current is None or current.series == 0:
-        return
-    for holder in entry.held_by:
-        if child_of(parent, holder) == Child("task", current.place):
-            entry.claim(holder)
+def _is_handled(made_at: Position, *, by: Position) -> bool:
+    """Whether the task at ``by`` is the error handler of the task at ``made_at``, or of one around it."""
+    parent = by[:-1]
+    return is_within(made_at, parent, by[-1].graph) and by[-1].handles(made_at[len(parent)])
 
 
-def _distance(made_at: Position, position: Position) -> tuple[bool, bool]:
-    """Orders the released calls that a task could claim: its own come first, then its own from another series."""
-    return made_at != position, without_numbers(made_at) != without_numbers(position)
+def _distance(entry: Entry, position: Position) -> tuple[bool, ...]:
+    """Orders the calls that a task could claim: any before a refused one; its own first, also from another series."""
+    was_refused = bool(entry.refusal) and not entry.done
+    return was_refused, entry.position != position, without_numbers(entry.position) != without_numbers(position)
 
 
 def _are_in_other_children(one: Position, other: Position) -> bool:

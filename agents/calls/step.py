@@ -171,6 +171,9 @@ class StepCall:
                 transaction.prepare(self._invocation.tool.definition)
             yield
             entry.done = entry.has_result = self._reply.result is not None
+            if entry.done and entry.refusal:
+                # The stored results of other tasks have its refusal, and know nothing of its effect.
+                entry.drop_holders(lambda holder: holder != entry.position)
             entry.refusal = "" if interrupts(self._raised) else self._reply.error
             if entry.done and entry.identity not in self._task.finished:
                 self._task.finished.add(entry.identity)

@@ -308,7 +308,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         if earlier:
             earlier.task.is_retried = True
-        self._memo.task_started(position, retried=earlier is not None)
+        self._memo.task_started(position)
         speaker = Speaker(Agent("/".join(names), agent_in(metadata) or ""), position, graph)
         self._memo.unfinished.task_started(position)
         self._memo.unfinished.take_up(speaker.agent, position)

@@ -41,6 +41,9 @@ _HANGS_AFTER = 60.0
 _MOST_RESUMES = 8
 """How often a request may be resumed, besides its questions. A fault may make it ask all of those again."""
 
+_NAME_THE_QUESTION = ("you must specify the interrupt id", "name the one that this is")
+"""How LangGraph and Countermand reject an answer without an id."""
+
 _LOOK_EVERY = 0.005
 """Seconds between two looks at a run that goes on in another thread."""
 
@@ -282,7 +285,7 @@ class InProcessUser:
                 given = None
             elif error is None and (questions := self._questions(result)) is not None:
                 given = self._resumption(questions)
-            elif "you must specify the interrupt id" in str(error):
+            elif any(words in str(error) for words in _NAME_THE_QUESTION):
                 # LangGraph may still count a question that has its answer.
                 given = Command(resume={question.id: _answer_to(question.value) for question in self._last_questions})
             else:
