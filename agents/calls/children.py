@@ -54,6 +54,11 @@ class Children:
         # By kind: the next number, once LangGraph's counters are replaced; and the failures since the last number.
         self._next: dict[ChildKind, int] = {}
         self._failed: dict[ChildKind, set[Child]] = {kind: set() for kind in _KINDS}
+        # The children of the running attempt that have not failed.
+        self._live: set[Child] = set()
+        # The ``@task``s that have started, and the children around which a runnable has failed.
+        self._started: dict[Child, Task] = {}
+        self._abandoned: set[Child] = set()
         # The ``@task``s of series 0 that a retry has started, if its counters were found too late.
         self._counted_on: set[int] | None = None
         self._lock = threading.RLock()
@@ -66,6 +71,7 @@ class Children:
                 self._next[kind] = self._first_of_attempt
             for failed in self._failed.values():
                 failed.clear()
+            self._live.clear()
             is_retry = len(self._attempts) > 1
             # A retry runs all its children again. A resumed task continues those of series 0.
             self._memo.leave_children(attempt.position, lambda child: is_retry or not self._may_continue(child))
@@ -94,9 +100,15 @@ class Children:
             else:
                 self._next["task"] = self._first_of_attempt
 
-    def task_started(self, child: Child) -> None:
+    def task_started(self, child: Child, task: Task) -> None:
         """Record that a ``@task`` starts. If that is its own retry, its parent has not seen it fail."""
         with self._lock:
+            if child in self._abandoned:
+                task.has_failed = True
+            if task.is_left_over:
+                return
+            self._started[child] = task
+            self._live.add(child)
             for failed in self._failed.values():
                 failed.discard(child)
             if self._counted_on is None or child.series != 0:
@@ -113,12 +125,14 @@ class Children:
             unused = [Child(kind, number) for kind, number in self._next.items()]
         for child in unused:
             self._leave_from(child)
+        self._memo.task_finished(self._attempts[-1].position, self._live.copy())
         if not unused and self._task_id in self._memo.misnumbered:
             self._stop_misnumbered()
 
     def set_failed(self, child: Child) -> None:
         """Record that a child has failed, so that the next children get a new series."""
         with self._lock:
+            self._live.discard(child)
             for failed in self._failed.values():
                 failed.add(child)
 
@@ -160,6 +174,10 @@ class Children:
 
     def _fail_from_outside(self, child: Child) -> None:
         """Record that a runnable or a tool has failed after it has run a child. Its retry runs the child again."""
+        with self._lock:
+            self._abandoned.add(child)
+            if task := self._started.get(child):
+                task.has_failed = True
         self.set_failed(child)
         self._memo.child_failed(self._attempts[-1].position, child)
 
@@ -174,6 +192,7 @@ class Children:
 
     def _reach(self, child: Child) -> None:
         attempt = self._attempts[-1]
+        self._live.add(child)
         if not attempt.is_left_over and (shared := self._memo.child_reached(attempt.position, child)):
             self._transaction.fail(
                 CountermandError(

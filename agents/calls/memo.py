@@ -5,8 +5,8 @@ them. So are those of code that has failed. A call with the same tool and argume
 result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
 
 A task that starts again releases what descends from its earlier attempt, and nothing of a sibling. But LangGraph may
-give a resumed task the stored result of a ``@task`` or a subgraph, whose calls are then not made again. So the memo also
-knows which stored results *hold* a call::
+give a resumed task the stored result of a ``@task`` or a subgraph, whose calls are then not made again. So the memo
+also knows which stored results *hold* a call::
 
     attempt 1    subgraph 0: book(seat)            held by subgraph 0
     attempt 2                                      released
@@ -19,7 +19,7 @@ knows which stored results *hold* a call::
 import json
 import threading
 import uuid
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from math import inf
@@ -324,12 +324,16 @@ class CallMemo:
             for entry in self.entries:
                 entry.drop_holders(lambda holder: holder == position)
 
-    def task_finished(self, position: Position) -> None:
-        """Record that a task has returned. Its result holds the calls that it has now, and no others."""
+    def task_finished(self, position: Position, live: Collection[Child]) -> None:
+        """Record that a task has returned. Its result has those of its ``live`` children, and of no others."""
+
+        def is_dead(holder: Position) -> bool:
+            child = child_of(position, holder)
+            return child is not None and child not in live
+
         with self._lock:
             for entry in self.entries:
-                kept = None if self._is_loose(entry) else entry.position
-                entry.drop_holders(lambda holder, kept=kept: holder != kept and is_below(holder, position))
+                entry.drop_holders(is_dead)
 
     def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
         """Release the calls of the children that a task has left behind. Their stored results still hold them."""
@@ -352,7 +356,6 @@ class CallMemo:
             for entry in self.entries:
                 if entry.released and child_of(parent, entry.position):
                     entry.position = parent
-                    entry.held_by = ()
 
     def child_reached(self, parent: Position, child: Child) -> Entry | None:
         """Give a child the calls that its stored result holds, since its parent is about to continue or use it.
@@ -474,6 +477,14 @@ class CallMemo:
             else:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
+
+    def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
+        """Record the refusal of a call that failed code has left running. It counts only if its result is used later."""
+        with self._lock:
+            entry = self._add(position, tool, args, by_model=False)
+            entry.refusal = refusal
+            entry.running = False
+            entry.released = True
 
     def call_beside(self, position: Position, call_id: str | None) -> Entry | None:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
@@ -606,8 +617,13 @@ class CallMemo:
         )
 
     def _may_claim(self, entry: Entry, position: Position) -> bool:
-        """Whether the task at a position may take a call over. A sibling's stored result may still come back for it."""
-        return self._is_loose(entry) and not any(are_parallel(position, holder) for holder in entry.held_by)
+        """Whether the task at a position may take a call over. A parallel branch may still come back for its own."""
+        for holder in entry.held_by:
+            apart = first_difference(position, holder)
+            # Nothing shows whether two ``@task``s run at once, or one in place of the other.
+            if apart and apart[0].graph != CALLED and are_parallel(position, holder):
+                return False
+        return self._is_loose(entry)
 
 
 def _is_replaced(made_at: Position, *, by: Position) -> bool:

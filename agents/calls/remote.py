@@ -276,6 +276,14 @@ class RemoteSaga:
         except WorkflowFailureError:
             return Progress(ended=await self._terminated())
 
+    async def finish_calls(self) -> None:
+        """Wait for the calls that have begun, although their callers may have left. The others are not made."""
+        calls = self._calls.copy()
+        for handoff in calls:
+            handoff.close()
+        for answered in calls.values():
+            await answered.wait()
+
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()
     ) -> Ended | None:
@@ -283,13 +291,10 @@ class RemoteSaga:
 
         Returns how it has really ended, which may differ if it had ended before; or None if it does not exist.
         """
-        calls, ended = self._calls.copy(), None
+        ended = None
         try:
-            for handoff in calls:
-                handoff.close()
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
-            for answered in calls.values():
-                await answered.wait()
+            await self.finish_calls()
             if cause is None:
                 request = EndRequest(commit=True, answer=answer or {})
             else:

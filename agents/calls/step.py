@@ -83,7 +83,7 @@ class Task:
         resumable_id: LangGraph's id of the task; None if it can't be interrupted.
         only_call: The tool for whose single call the task exists.
         outer: The execution within which it runs, if any.
-        is_retried: Whether another attempt has taken its place.
+        has_failed: Whether it has failed or timed out, or a runnable around it has.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
         places: The places of its running calls among those of their message, by the LangChain runs of their tools.
@@ -94,15 +94,15 @@ class Task:
     only_call: str | None = None
     messages: Sequence[object] = ()
     outer: "Task | None" = None
-    is_retried: bool = False
+    has_failed: bool = False
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
     places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
 
     @property
     def is_left_over(self) -> bool:
-        """Whether an attempt that has failed has started it. LangGraph lets such a ``@task`` run on."""
-        return self.is_retried or (self.outer is not None and self.outer.is_left_over)
+        """Whether it belongs to code that has failed. LangGraph lets the ``@task``s of such code run on."""
+        return self.has_failed or (self.outer is not None and self.outer.is_left_over)
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
@@ -130,7 +130,10 @@ class StepCall:
     ) -> None:
         transaction.check_open()
         if task.is_left_over:
-            raise ToolRefused(f"{invocation.tool.name} was not called, because a retry has replaced its task")
+            refusal = f"{invocation.tool.name} was not called, because the code that has started its task has failed"
+            given = without_defaults(invocation.tool.declaration, args)
+            transaction.memo.add_left_over(task.position, invocation.tool.name, given, refusal)
+            raise ToolRefused(refusal)
         self._transaction, self._task, self._invocation = transaction, task, invocation
         self._tool, call_id = invocation.tool.declaration, invocation.call_id
         self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
@@ -350,8 +353,8 @@ class StepCall:
         if memo.made_for_same_job(self._entry):
             raise PolicyRefused(
                 REPEAT,
-                "another agent with the same instructions has already made this call. To retry an agent, raise an error "
-                "within with_retry(). To have its job done twice, give each of the two jobs its own words",
+                "another agent with the same instructions has already made this call. To retry an agent, raise an "
+                "error within with_retry(). To have its job done twice, give each of the two jobs its own words",
             )
 
     def _check_pivot(self) -> None:

@@ -406,6 +406,8 @@ class Transaction:
             self.state = Finished(failure, None if failure else self.first.report)
             return self.state
         if failure is None and remote.ended is None and self.memo.paused and not self.unfinished:
+            # A node that has timed out may have left a call running, and its loop may close once this returns.
+            await remote.finish_calls()
             await self.save(pause=True)
             self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
             return self.state

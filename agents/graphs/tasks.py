@@ -126,9 +126,9 @@ class TaskWatcher(GraphCallbackHandler):
             self._end_graph(graph, execution, None)
         elif execution and execution.run_id == run_id:
             self.endings.node_returned(execution.speaker, outputs)
-            if not execution.task.is_left_over:
+            # After a timeout, an attempt may return when the next one has begun.
+            if self._executions[execution.id] is execution:
                 execution.children.parent_returned()
-                self._memo.task_finished(execution.task.position)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -294,10 +294,8 @@ class TaskWatcher(GraphCallbackHandler):
         earlier = self._executions.get(task_id)
         path = path_of(metadata)
         if outer and is_called(metadata):
-            level = Level(CALLED, 0, path)
-            graph, position = outer.graph, (*outer.task.position, level)
+            graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
             self._find_counters()
-            outer.children.task_started(cast("Child", level.child))
             names = (*outer.path, node)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
@@ -307,7 +305,7 @@ class TaskWatcher(GraphCallbackHandler):
             (after, at_most), self.renumbered = self.renumbered, None
             self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
         if earlier:
-            earlier.task.is_retried = True
+            earlier.task.has_failed = True
         self._memo.task_started(position)
         speaker = Speaker(Agent("/".join(names), agent_in(metadata) or ""), position, graph)
         self._memo.unfinished.task_started(position)
@@ -321,13 +319,15 @@ class TaskWatcher(GraphCallbackHandler):
         self._tasks[task_id] = task = Task(
             position, resumable_id, _only_call(inputs), graph.messages, outer and outer.task
         )
+        if outer and is_called(metadata):
+            outer.children.task_started(cast("Child", position[-1].child), task)
         children = earlier.children if earlier else Children(task_id, self._transaction)
         children.begin_attempt(task)
         self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, children)
         return self._executions[task_id]
 
     def _find_counters(self) -> None:
-        """Let the running task's children be numbered. Only the callbacks for code within a task can see its counters."""
+        """Let the running task's children be numbered. Only callbacks for code within a task see its counters."""
         counters = Counters.of_running_task()
         if counters and (execution := self._executions.get(counters.task_id)):
             execution.children.number_with(counters)
@@ -391,6 +391,7 @@ class TaskWatcher(GraphCallbackHandler):
             # After a timeout, the failure of an attempt may be reported when the next one has begun.
             return
         if execution.run_id == run_id:
+            execution.task.has_failed = True
             self._memo.task_failed(execution.task.position)
             own = execution.task.position[-1]
             if own.graph == CALLED and (caller := self._within[self._parents[run_id]]):

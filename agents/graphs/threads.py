@@ -414,6 +414,9 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
             await remote.end(Cause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part"))
             raise SagaRolledBack(await report_of_run(client, stamp.finishes))
         await _adopt(transaction, remote, progress)
+        if not progress.paused:
+            # An earlier resume has crashed before it could tell which of the paused tasks have gone on.
+            transaction.memo.unfinished.dismiss_waiting(stamp.run)
     else:
         return await _resume_ended(transaction, origin, progress, progress.ended)
     return stamp
@@ -468,9 +471,6 @@ def _has_made_all(progress: Progress) -> bool:
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
     transaction.remote, remote.started = remote, True
     transaction.memo.load(progress)
-    for run in () if progress.paused else transaction.memo.paused:
-        # A run has resumed it, and has crashed before it could tell which of the paused tasks have gone on.
-        transaction.memo.unfinished.dismiss_waiting(run)
     if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
         await remote.hold()
     transaction.continue_for(progress.principal)

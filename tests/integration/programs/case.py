@@ -108,6 +108,10 @@ class Part:
         for part in self.body:
             yield from part.walk((*above, self))
 
+    def has(self, feature: Kind | Option) -> bool:
+        """Whether it, or a part within it, is of a kind or has an option."""
+        return any(part.kind is feature or feature in part.options for part, _ in self.walk())
+
     @property
     def size(self) -> int:
         """How many calls it makes."""

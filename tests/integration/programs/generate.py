@@ -55,6 +55,8 @@ def generate(seed: int, *, is_served: bool = False) -> Case:
     draw = Random(seed)  # noqa: S311 - not a secret
     is_async = draw.random() < 0.5
     program = _Programs(draw, is_async=is_async).program()
+    # A worker runs a graph by ``astream``, which an agent's sync middleware does not support.
+    is_async = is_async or (is_served and program.has(Kind.AGENT))
     user = _user(draw, program, User(is_served=is_served, is_async=is_async))
     return Case(program, user, tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3)))))
 
@@ -152,14 +154,13 @@ def _user(draw: Random, program: Part, user: User) -> User:
     user = replace(user, has_key=draw.random() < 0.15, cancels_by=draw.choice(("asyncio", "anyio")))
     if not program.pauses and draw.random() < 0.2:
         return replace(user, durability=None)
-    kinds = {part.kind for part, _ in program.walk()}
     # An update drops the tasks of a ``Send`` or of parallel branches, and so changes what the program means.
     is_sequence = program.kind is Kind.GRAPH and all(_is_plain_stage(stage) for stage in program.body)
     return replace(
         user,
         durability=draw.choice(("async", "async", "sync", "exit")),
         # LangGraph may show only one question of parallel ``@task``s, and then refuses an answer without an id.
-        answers=_pick(draw, {"all": 4, "one": 2, "bare": 3 * (Kind.GATHER not in kinds)}),
+        answers=_pick(draw, {"all": 4, "one": 2, "bare": 3 * (not program.has(Kind.GATHER))}),
         at_pause=_pick(draw, {"nothing": 6, "no answer": 1, "rejected input": 1, "update": 4 * is_sequence, "release": 1}),
         sequel=_pick(draw, {"nothing": 10, "message": 1, "replay": 2, "edit": 1}),
         on_fork=draw.choice(("tell", "tell", "undo")),

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
 from countermand.saga.model.reports import CauseKind, Compensation, ResidualStatus
-from tests.integration.programs.case import Case, Option, Trouble
+from tests.integration.programs.case import PROVIDER, Case, Option, Trouble
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
 from tests.integration.programs.users import ChatUser, Ending, Hang, InProcessUser, Killed, Request
@@ -83,7 +83,9 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
             verdict = Verdict(_Trial(case, world, user, sagas).run())
     except _Wrong as wrong:
         verdict = Verdict(wrong.outcome, str(wrong))
-    if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and judge_plain(case) is PlainOutcome.FAILS:
+    # Plain LangGraph repeats calls, so that a fault at the provider may end its run before it fails.
+    alike = (case, replace(case, faults=tuple(fault for fault in case.faults if fault.site != PROVIDER)))
+    if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and PlainOutcome.FAILS in map(judge_plain, alike):
         verdict = replace(verdict, outcome=Outcome.LANGGRAPH_FAILS)
     return replace(verdict, trace=tuple(world.trace))
 
@@ -110,9 +112,10 @@ class _Trial:
         self._world = world
         self._user = user
         self._sagas = sagas
-        # What a rollback must leave, and the effects of the messages whose saga is still open.
+        # What a rollback must leave; and the message whose saga is still open, with the receipts of its result.
         self._kept: set[str] = set()
-        self._open = Counter[str]()
+        self._open_message: str | None = None
+        self._open_receipts: set[str] = set()
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -165,21 +168,24 @@ class _Trial:
         if isinstance(ending.error, Hang):
             raise _Wrong(Outcome.HANG, str(ending.error))
         report = self._final_report(ending)
-        claimed = tally(ending.receipts or ()).elements()
-        intended = intended_effects(self._case.program, message, claimed) + self._open
+        claimed = [*tally({*(ending.receipts or ()), *self._open_receipts}).elements()]
+        intended = intended_effects(self._case.program, message, claimed)
+        if self._open_message is not None:
+            intended += intended_effects(self._case.program, self._open_message, claimed)
         wanted = intended | tally(self._kept) if reuses else intended + tally(self._kept)
         state = report.state if report else None
         is_cancelled = isinstance(ending.error, asyncio.CancelledError)
         if state is SagaState.OPEN and ending.error is None:
             self._check_effects(wanted - _queued(intended), ending)
-            self._open = intended
+            self._open_message = message
+            self._open_receipts = {*(ending.receipts or ())}
             return Outcome.COMMITTED
         if state is SagaState.COMMITTED or (state is None and ending.error is None):
             if ending.error is not None and not is_cancelled:
                 raise _Wrong(Outcome.FALSE_REPORT, f"its saga has committed, but it raises {ending.error!r}")
             self._check_effects(wanted, ending)
             self._kept = self._world.receipts
-            self._open = Counter[str]()
+            self._open_message = None
             return Outcome.COMMITTED
         self._check_remains(report, wanted)
         self._check_cause(ending, report)
@@ -202,18 +208,17 @@ class _Trial:
         """A run that has committed has exactly the intended effects, and its state names those that it has made."""
         existing = self._world.receipts
         found = tally(existing)
-        if found != wanted and not (ending.receipts is None and self._has_other_handler):
+        # An equal call after a refusal counts as its second try, although the program may have meant another effect.
+        tried_again = (wanted - found) & tally(self._world.refused.elements()) & found
+        wanted = wanted - tried_again
+        if found != wanted and not (ending.receipts is None and self._case.program.has(Option.OTHER_HANDLER)):
             raise _Wrong(Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}")
         if ending.receipts is None:
             return
         named = {receipt for receipt in ending.receipts if not receipt.startswith(("handled(", "notify("))}
         made = {receipt for receipt in existing - self._kept if not receipt.startswith("notify(")}
-        if not named <= existing or not (made <= named or self._open):
+        if not named <= existing or not made <= named | self._open_receipts:
             raise _Wrong(Outcome.FALSE_REPORT, f"its state has the wrong receipts: {sorted(named ^ made)}")
-
-    @property
-    def _has_other_handler(self) -> bool:
-        return any(Option.OTHER_HANDLER in part.options for part, _ in self._case.program.walk())
 
     def _check_remains(self, report: SagaReport | None, wanted: Counter[str]) -> None:
         """A run that has not committed leaves only what its report lists, and nothing twice."""

@@ -36,8 +36,9 @@ def _simpler_cases(case: Case) -> Iterator[Case]:
 
 
 def _can_run(case: Case) -> bool:
-    can_be_cancelled = case.user.is_async or case.user.is_served
-    return can_be_cancelled or all(fault.trouble is not Trouble.CANCEL for fault in case.faults)
+    if case.user.is_served:
+        return case.user.is_async or not case.program.has(Kind.AGENT)
+    return case.user.is_async or all(fault.trouble is not Trouble.CANCEL for fault in case.faults)
 
 
 def _simpler_parts(part: Part) -> Iterator[Part]:

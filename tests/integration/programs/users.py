@@ -4,6 +4,7 @@
 
 import asyncio
 import json
+import os
 import threading
 import time
 import uuid
@@ -35,7 +36,7 @@ from tests.integration.programs.case import Case, Fault, Kind, Trouble
 from tests.integration.programs.graphs import Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
-_HANGS_AFTER = 60.0
+_HANGS_AFTER = float(os.environ.get("HANG", 60))
 """Seconds."""
 
 _MOST_RESUMES = 8
@@ -441,7 +442,7 @@ class ChatUser:
             await self._attend(chat, ticket)
         turn = result.result()
         self._world.trace.append(f"  ends {turn.ending}: {turn.text:.300}")
-        if self._case.program.kind is Kind.ENTRYPOINT:
+        if self._case.program.kind is Kind.ENTRYPOINT or turn.open_until:
             return Ending(None, turn.saga)
         return Ending(None, turn.saga, receipts_in({**turn.thread.values, "messages": turn.messages}))
 

@@ -46,6 +46,7 @@ class World:
         trace: What has happened, for the reader of a failure.
         struck: The faults that have struck.
         unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
+        refused: The effects that the provider has refused.
         gave_up_work: Whether an error handler has begun other work than its node's.
         sagas: The ids of the sagas that have called the provider.
         cancel: Cancels the request that is under way.
@@ -59,6 +60,7 @@ class World:
         self.trace: list[str] = []
         self.struck: list[Fault] = []
         self.unrecoverable = False
+        self.refused = Counter[str]()
         self.gave_up_work = False
         self.sagas: list[str] = []
         self.cancel: Callable[[], object] = lambda: None
@@ -109,6 +111,7 @@ class World:
         key = key or uuid.uuid4().hex
         with self._lock:
             if trouble is Trouble.REFUSAL or key in self._cancelled:
+                self.refused[f"{tool}({item})"] += 1
                 raise ToolRefused("sold out")
             if trouble is not Trouble.LOST_REQUEST and key not in self._ledger:
                 self._ledger[key] = new_receipt(f"{tool}({item})")
