@@ -75,6 +75,11 @@ class Handoff:
         self._closed = False
         self.only_evidence: LateResult | None = None
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the caller is running the tool's code."""
+        return any(attempt.outcome.running() for attempt in self._attempts)
+
     def close(self) -> None:
         """Refuse every attempt that the caller has not begun."""
         self._closed = True
@@ -149,7 +154,15 @@ class ToolActivities:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(_CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
         self.enter_application()
-        return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
+        call = asyncio.create_task(activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step))
+        try:
+            return await asyncio.shield(call)
+        except asyncio.CancelledError:
+            reason = activity.cancellation_details()
+            # If the saga is cancelled, code that has begun runs on anyway. Its result tells the rollback what to undo.
+            if not (reason and reason.cancel_requested and handoff.is_running):
+                call.cancel()
+            return await call
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:

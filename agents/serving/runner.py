@@ -21,7 +21,7 @@ from temporalio import activity
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
-from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.langgraph_internals import Graph, pending_interrupts
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, TransactionOptions
 from countermand.agents.context.attachments import AttachmentReader, user_message
@@ -151,7 +151,9 @@ class _Run:
         if not head:
             first = await self._first_input(has_thread=bool(saver.head))
         elif given.answers:
-            first = resumption(given.answers, (await self._state()).interrupts)
+            # A graph's state does not show the questions of its error handlers.
+            paused = await saver.aget_tuple(self._config)
+            first = resumption(given.answers, pending_interrupts(paused) if paused else ())
         else:
             first = None
         output = await self._run_graph(first)

@@ -178,7 +178,7 @@ class _Trial:
         if state is SagaState.OPEN and ending.error is None:
             self._check_effects(wanted - _queued(intended), ending)
             self._open_message = message
-            self._open_receipts = {*(ending.receipts or ())}
+            self._open_receipts = self._world.receipts if ending.receipts is None else {*ending.receipts}
             return Outcome.COMMITTED
         if state is SagaState.COMMITTED or (state is None and ending.error is None):
             if ending.error is not None and not is_cancelled:
