@@ -59,7 +59,7 @@ class Entry(BaseModel):
         held_by: The tasks within a ``@task`` or a subgraph that have made it, and whose results may be used again.
         job: The digest of the human messages of the subagent whose model has asked for it.
         made: When it was last made, by the clock that dates the run's checkpoints.
-        call_id: The model's id for it, which only connects it with its message.
+        call_ids: The ids that models have given to it and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
         state: A digest of each field of the graph's state that its tool has got.
@@ -83,7 +83,7 @@ class Entry(BaseModel):
     made: datetime
     held_by: tuple[Position, ...] = ()
     job: str = ""
-    call_id: str | None = None
+    call_ids: tuple[str, ...] = ()
     shown: str = ""
     values: dict[str, str] = {}
     state: dict[str, str] = {}
@@ -136,6 +136,11 @@ class Entry(BaseModel):
         """Release the call, because the code that made it has failed."""
         self.released |= self.done or self.running
         self.drop_holders(lambda holder: holder == self.position)
+
+    def add_id(self, call_id: str | None) -> None:
+        """Keep the id that a model has given to the call, if one has."""
+        if call_id is not None and call_id not in self.call_ids:
+            self.call_ids = (*self.call_ids, call_id)
 
     def claim(self, position: Position) -> None:
         """Record that the task at a position makes the call now, or has a stored result which includes it."""
@@ -221,9 +226,7 @@ class CallMemo:
     @property
     def is_empty(self) -> bool:
         """Whether a run that resumes this one could do without it."""
-        # The calls of a saga that it finishes can be read from that saga again.
-        entries = [entry for entry in self.entries if not (self.finishes and entry.committed_in)]
-        return not (entries or self.unfinished.stops or self.misnumbered)
+        return not (self.entries or self.unfinished.stops or self.misnumbered)
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.
@@ -469,14 +472,17 @@ class CallMemo:
         """Record a refusal for a model's call that never reached its tool, as when a middleware answers the call."""
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
-            if self._runs.replays or any(entry.call_id == call_id for entry in made):
+            if self._runs.replays or any(call_id in entry.call_ids for entry in made):
                 return
             # A hand-written tool node passes on no ids.
-            if without_id := [entry for entry in made if entry.call_id is None]:
-                min(without_id, key=lambda entry: entry.args != _fingerprint(args)).call_id = call_id
+            if without_id := [entry for entry in made if not entry.call_ids]:
+                min(without_id, key=lambda entry: entry.args != _fingerprint(args)).add_id(call_id)
             else:
                 entry = self._add(position, tool, args, by_model=True)
-                entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
+                entry.add_id(call_id)
+                entry.refusal = refusal
+                entry.running = False
+                entry.excused = excused
 
     def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
         """Record the refusal of a call that failed code has left running. It counts only if its result is used later."""
@@ -490,7 +496,7 @@ class CallMemo:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
         parent, task = position[:-1], position[-1]
         for entry in self._within(parent, task.graph, from_step=task.step):
-            if call_id and entry.call_id == call_id and entry.position[len(parent)].step == task.step:
+            if call_id in entry.call_ids and entry.position[len(parent)].step == task.step:
                 return entry
         return None
 

@@ -112,7 +112,8 @@ class CallScope:
             self.transaction.apply_options()
             entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
             entry.running, entry.refusal = False, f"{name}: {why}"
-            entry.call_id, entry.excused = call_id, self.may_continue
+            entry.add_id(call_id)
+            entry.excused = self.may_continue
 
     def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""

@@ -152,7 +152,9 @@ class StepCall:
         self._made = entry.made
         if self._by_model and len(task.position) > 1:
             entry.job = task.job()
-        entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
+        entry.add_id(call_id)
+        entry.excused = excused
+        entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
         self._context = CallContext.capture(invocation.config)

@@ -119,7 +119,7 @@ class Endings:
         for stopped in self._stopped_graphs:
             is_same_work = graph.path[: len(stopped.path)] == stopped.path
             effects = self._memo.effects_within(stopped.parent, stopped.name)
-            if is_same_work and all(entry.call_id in results for entry in effects):
+            if is_same_work and all(results.intersection(entry.call_ids) for entry in effects):
                 # The agent is asked again with its earlier results, so it has no reason to repeat those calls.
                 self._memo.set_failed(stopped.parent, stopped.name, failed=False)
 

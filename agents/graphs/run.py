@@ -209,7 +209,7 @@ class Run:
         if self._root.name in transaction.memo.paused:
             transaction.memo.paused.remove(self._root.name)
             self._was_paused = True
-        elif transaction.needs_saga:
+        elif transaction.needs_saga and not transaction.memo.finishes:
             # It has the calls of a committed saga. After a crash, the next run would make them again.
             await self._begin_saga(caller)
             await transaction.save()

@@ -375,7 +375,10 @@ class CacheWithoutSteps(BaseCache[object]):
         await self._cache.aclear(namespaces)
 
     def _without_steps(self, pairs: _Pairs) -> _Pairs:
-        return {key: value for key, value in pairs.items() if not (self._reads.is_tainted or self._made_steps(key[0]))}
+        if self._reads.is_tainted:
+            return {}
+        # LangGraph 1.2.9 also stores the empty result of a node that was interrupted, and fails when it resumes that.
+        return {key: value for key, value in pairs.items() if value[0] and not self._made_steps(key[0])}
 
     def _made_steps(self, namespace: Namespace) -> bool:
         paths = [level.path for entry in self._memo.entries for level in entry.position]

@@ -20,7 +20,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import NodeTimeoutError
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph, add_messages
-from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
+from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPolicy, interrupt
 from typing_extensions import override
 
 from countermand.agents.graphs.builtin_tools import commit_transaction
@@ -248,10 +248,12 @@ class Builder:
 
     def _policies(self, part: Part) -> dict[str, object]:
         cached = CachePolicy(key_func=lambda given: repr([part.id, given]))
+        # Unlike a limit on the whole time, one on the time without progress is rarely reached on a busy machine.
+        timeout = TimeoutPolicy(idle_timeout=NODE_TIMEOUT)
         return {
             "retry_policy": _RETRY if Option.RETRY in part.options else None,
             "cache_policy": cached if Option.CACHE in part.options else None,
-            "timeout": NODE_TIMEOUT if Option.TIMEOUT in part.options and self._is_async else None,
+            "timeout": timeout if Option.TIMEOUT in part.options and self._is_async else None,
         }
 
     def _whole(self, program: Part) -> Any:

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+import traceback
 import uuid
 from collections import Counter
 from collections.abc import Iterable
@@ -21,6 +22,7 @@ _SECOND_MESSAGE = "n"
 
 _INJECTED = (*TRANSIENT, Killed, asyncio.CancelledError)
 _EXPECTED = (*_INJECTED, CountermandError, ToolRefused)
+_EXPECTED_NAMES = {kind.__name__ for kind in _EXPECTED}
 _FINAL = ("mail(", "notify(")
 """How the receipts begin that no undo removes."""
 
@@ -243,7 +245,11 @@ class _Trial:
         cause = report.cause if report else None
         why = cause.message if cause else repr(error)
         if error is not None and not isinstance(error, _EXPECTED):
+            self._world.trace += traceback.format_tb(error.__traceback__)[-3:]
             raise _Wrong(Outcome.INTERNAL_EXCEPTION, repr(error))
+        raised_in_worker = self._case.user.is_served and cause is not None and cause.kind is CauseKind.ERROR
+        if raised_in_worker and why.partition(":")[0] not in _EXPECTED_NAMES:
+            raise _Wrong(Outcome.INTERNAL_EXCEPTION, why)
         was_undone = any("provider: undo" in line and "None" not in line for line in self._world.trace[-1:-8:-1])
         if was_undone and ending.last_message is not None and "ransaction was" not in ending.last_message:
             raise _Wrong(Outcome.FALSE_REPORT, f"its thread is not told of the rollback: {ending.last_message!r}")

@@ -36,7 +36,7 @@ from tests.integration.programs.case import Case, Fault, Kind, Trouble
 from tests.integration.programs.graphs import Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
-_HANGS_AFTER = float(os.environ.get("HANG", 60))
+_HANGS_AFTER = float(os.environ.get("HANG", 30))
 """Seconds."""
 
 _MOST_RESUMES = 8
@@ -242,7 +242,7 @@ class InProcessUser:
         self._case = case
         self._world = world
         self._sagas = sagas
-        self._thread = {"configurable": {"thread_id": uuid.uuid4().hex}, "recursion_limit": 200}
+        self._thread = {"configurable": {"thread_id": uuid.uuid4().hex}, "recursion_limit": 200, "max_concurrency": 64}
         self._at_pause = case.user.at_pause
         self._renamed: int | None = None
         self._before_request: str | None = None
@@ -322,8 +322,11 @@ class InProcessUser:
         """The questions of a paused run, which has none at a breakpoint; None if the run has ended."""
         if questions := (result or {}).get("__interrupt__"):
             return sorted(questions, key=lambda question: str(question.value)[:60])
-        is_paused = self._process.saver is not None and self._process.graph.get_state(self._thread).next
-        return () if is_paused else None
+        if self._process.saver is None:
+            return None
+        state = self._process.graph.get_state(self._thread)
+        # Old releases show a paused error handler only as the error of its node.
+        return () if state.next or any(task.error for task in state.tasks) else None
 
     def _resumption(self, questions: Sequence[Interrupt]) -> object:
         """The input with which the user resumes a paused run."""
