@@ -23,6 +23,7 @@ found. Its first new ``@task`` is then *misnumbered*, and a later resume is stop
 
 import threading
 import zlib
+from contextvars import ContextVar
 from functools import partial
 
 from countermand.agents.calls.langgraph_internals import Counters, running_runnable
@@ -38,6 +39,9 @@ _FIRST_AFTER_FAILURE = 1000
 
 _NO_CHILD = Child("task", -1)
 """Names a series that no failure has begun."""
+
+_last_subgraph: "ContextVar[tuple[Children, int] | None]" = ContextVar("last_subgraph", default=None)
+"""The number that the running code has drawn last for a subgraph. That subgraph's tasks inherit it."""
 
 
 class Children:
@@ -119,6 +123,11 @@ class Children:
                 # No earlier attempt has taken a number after all.
                 del self._memo.misnumbered[self._task_id]
 
+    def number_of_running_subgraph(self) -> int:
+        """Call it from a callback of a subgraph's task, if that task's id does not tell the subgraph's number."""
+        parent, number = _last_subgraph.get() or (None, 0)
+        return number if parent is self else 0
+
     def parent_returned(self) -> None:
         """Record that the task has returned. Its result has nothing of the children that it has not reached."""
         with self._lock:
@@ -149,6 +158,8 @@ class Children:
                 self._begin_series(kind)
             child = Child(kind, self._next[kind])
             self._next[kind] += 1
+            if kind == "graph":
+                _last_subgraph.set((self, child.number))
             self._attempts[-1].on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
             self._reach(child)
             return child.number

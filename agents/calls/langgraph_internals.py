@@ -76,6 +76,11 @@ def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
     return tuple({interrupt.id: interrupt for interrupt in pending}.values())
 
 
+def is_result(cached: object) -> bool:
+    """Whether what a task gives to the cache is its result. LangGraph 1.2.9 also gives it a pause or a failure."""
+    return any(channel not in _NO_OUTPUT for channel, _ in cast("Iterable[tuple[str, object]]", cached))
+
+
 def has_unaddressed_answer(saved: CheckpointTuple) -> bool:
     """Whether a checkpoint keeps an answer that was given without an interrupt's id. Any task may take it again."""
     return any(

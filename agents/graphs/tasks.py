@@ -340,7 +340,8 @@ class TaskWatcher(GraphCallbackHandler):
                 self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
             name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
         else:
-            name = str(number)
+            # LangGraph leaves the number out of the id of an error handler that it resumes.
+            name = str(number or outer.children.number_of_running_subgraph())
         position = outer.task.position
         resumable = outer.graph.resumable and number is not None
         graph = self._graphs[run_id] = GraphRun(position, name, self._path_to(run_id), resumable)

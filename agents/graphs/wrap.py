@@ -26,6 +26,7 @@ from countermand.agents.calls.langgraph_internals import (
     as_output,
     check_supported,
     configured,
+    is_result,
     with_inherited,
 )
 from countermand.agents.calls.notices import closing_messages
@@ -344,6 +345,8 @@ class CacheWithoutSteps(BaseCache[object]):
 
     A cache hit would give a run a booking that was undone, or that belongs to another run. Nor does it store
     anything after an untrusted read: the run with the hit would not know that a third party wrote the value.
+
+    It has no hits while a task waits to be resumed. That task may have had effects, and has to go on by itself.
     """
 
     def __init__(self, cache: BaseCache[object], transaction: Transaction) -> None:
@@ -352,11 +355,11 @@ class CacheWithoutSteps(BaseCache[object]):
 
     @override
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
-        return self._cache.get(keys)
+        return {} if self._memo.unfinished.waiting else self._cache.get(keys)
 
     @override
     async def aget(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
-        return await self._cache.aget(keys)
+        return {} if self._memo.unfinished.waiting else await self._cache.aget(keys)
 
     @override
     def set(self, pairs: _Pairs) -> None:
@@ -377,8 +380,7 @@ class CacheWithoutSteps(BaseCache[object]):
     def _without_steps(self, pairs: _Pairs) -> _Pairs:
         if self._reads.is_tainted:
             return {}
-        # LangGraph 1.2.9 also stores the empty result of a node that was interrupted, and fails when it resumes that.
-        return {key: value for key, value in pairs.items() if value[0] and not self._made_steps(key[0])}
+        return {key: value for key, value in pairs.items() if is_result(value[0]) and not self._made_steps(key[0])}
 
     def _made_steps(self, namespace: Namespace) -> bool:
         paths = [level.path for entry in self._memo.entries for level in entry.position]

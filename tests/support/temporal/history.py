@@ -59,6 +59,8 @@ class History:
             event.event_id = len(self.events) + 1
             event.event_time.FromDatetime(now())
             self.events.append(event)
+        if job is not None and job.HasField("signal_workflow"):
+            job.signal_workflow.originating_event_id = len(self.events)
         if job is not None:
             self.news.append(job)
         return len(self.events)
