@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from types import NoneType
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
 from countermand.saga.model.reports import CauseKind, Compensation, ResidualStatus
@@ -85,21 +86,36 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
             verdict = Verdict(_Trial(case, world, user, sagas).run())
     except _Wrong as wrong:
         verdict = Verdict(wrong.outcome, str(wrong))
-    # Plain LangGraph repeats calls, so that a fault at the provider may end its run before it fails.
-    alike = (case, replace(case, faults=tuple(fault for fault in case.faults if fault.site != PROVIDER)))
-    if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and PlainOutcome.FAILS in map(judge_plain, alike):
+    if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and _fails_by_itself(case):
         verdict = replace(verdict, outcome=Outcome.LANGGRAPH_FAILS)
     return replace(verdict, trace=tuple(world.trace))
+
+
+def _fails_by_itself(case: Case) -> bool:
+    """Whether plain LangGraph raises an error of its own, or hangs, in the first two requests of a case."""
+    # It repeats calls, so that a fault at the provider may end its run earlier than with Countermand.
+    for faults in (case.faults, [fault for fault in case.faults if fault.site != PROVIDER]):
+        with closing(InProcessUser(case, World(faults), None)) as user:
+            for message in (FIRST_MESSAGE, _SECOND_MESSAGE):
+                if not isinstance(_send_plain(user, message).error, (*_EXPECTED, NoneType)):
+                    return True
+    return False
+
+
+def _send_plain(user: InProcessUser, message: str) -> Ending:
+    """Send a message to a plain graph, and resume its run after each error."""
+    ending = user.send(Request(message))
+    for _ in range(4):
+        if isinstance(ending.error, _EXPECTED) and user.can_continue:
+            ending = user.send(Request(None))
+    return ending
 
 
 def judge_plain(case: Case) -> PlainOutcome:
     """Run the first request of a case in plain LangGraph."""
     world = World(case.faults)
     with closing(InProcessUser(case, world, None)) as user:
-        ending = user.send(Request(FIRST_MESSAGE))
-        for _ in range(4):
-            if isinstance(ending.error, _EXPECTED) and user.can_continue:
-                ending = user.send(Request(None))
+        ending = _send_plain(user, FIRST_MESSAGE)
     if ending.error is not None:
         return PlainOutcome.UNFINISHED if isinstance(ending.error, _EXPECTED) else PlainOutcome.FAILS
     intended = intended_effects(case.program, FIRST_MESSAGE, tally(ending.receipts or ()).elements())

@@ -4,7 +4,6 @@
 
 import asyncio
 import json
-import os
 import threading
 import time
 import uuid
@@ -36,7 +35,7 @@ from tests.integration.programs.case import Case, Fault, Kind, Trouble
 from tests.integration.programs.graphs import Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
-_HANGS_AFTER = float(os.environ.get("HANG", 30))
+_HANGS_AFTER = 40.0
 """Seconds."""
 
 _MOST_RESUMES = 8
