@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-compose test-live test-system system-programs unit coverage simulate crash shapes proofs histories bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-live test-system system-programs unit coverage simulate programs crash shapes proofs histories bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -69,14 +69,17 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
-TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
+TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
 
-test: $(DEV) ## unit and integration tests, on real servers
-	$(BIN)/python $(TEST)
+test: $(DEV) ## the unit tests, generated programs, and one test of each behaviour on real servers (3 minutes)
+	$(BIN)/python $(TEST) -m smoke tests/integration tests/unit
+
+test-integration: $(DEV) ## the other integration tests
+	$(BIN)/python $(TEST) -m "not smoke" tests/integration
 
 # Not pytest-cov: it starts after our fixtures have imported most modules.
-coverage: $(DEV) ## the same, with the branch coverage of saga, agents, tools and cache
-	$(BIN)/coverage run $(TEST)
+coverage: $(DEV) ## the branch coverage of saga, agents, tools and cache in the unit and integration tests
+	$(BIN)/coverage run $(TEST) tests/integration tests/unit
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 
@@ -90,7 +93,8 @@ system-programs: $(DEV) ## install the system tier's programs from conda-forge, 
 test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, killed processes, sandboxes, wheels, mutations
 	$(BIN)/python -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
 
-test-all: system-programs test test-system ## the tests of all three tiers
+test-all: system-programs test test-integration test-system ## the tests of all tiers, also the slow ones that the gate leaves out
+	$(BIN)/python -m pytest -n 4 --dist loadgroup --timeout 600 -m full_only tests/integration tests/system
 
 test-compose: $(DEV) ## compose.yaml with a user's graph, through rollouts, outages and a restore (needs Docker)
 	$(BIN)/python -m pytest -v --exitfirst --durations 0 --durations-min 1 --timeout 1200 tests/compose/scenarios.py
@@ -101,6 +105,9 @@ test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:
 
 simulate: $(DEV) ## 100,000 simulated sagas with random faults (minutes)
 	$(BIN)/python -m pytest -n auto --full tests/integration/simulation/test_simulation.py
+
+programs: $(DEV) ## 20,000 generated LangGraph programs with random faults (half an hour)
+	$(BIN)/python -m pytest -n auto --full tests/integration/programs/test_seeds.py
 
 crash: system-programs ## the full crash and soak matrices (slow)
 	$(BIN)/python -m pytest --full

@@ -7,6 +7,7 @@ import signal
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import count
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -59,6 +60,21 @@ def pytest_sessionstart() -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda _number, _frame: None)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Choose the tests of ``make test``. The first test of an integration file shows the behaviour that it is about."""
+    tier = item.path.relative_to(Path(__file__).parent).parts[0]
+    if tier == "unit" or (tier == "integration" and _is_first_of_file(item)):
+        item.add_marker(pytest.mark.smoke)
+
+
+def _is_first_of_file(item: pytest.Item) -> bool:
+    if not isinstance(item, pytest.Function):
+        return False
+    first = next(name for name in vars(item.module) if name.startswith("test_"))
+    case = item.callspec.indices.values() if hasattr(item, "callspec") else ()
+    return item.originalname == first and not any(case)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -485,7 +485,7 @@ class CallMemo:
                 entry.excused = excused
 
     def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
-        """Record the refusal of a call that failed code has left running. It counts only if its result is used later."""
+        """Record the refusal of a call that failed code has left running. It counts if its result is used later."""
         with self._lock:
             entry = self._add(position, tool, args, by_model=False)
             entry.refusal = refusal

@@ -175,15 +175,7 @@ class StepCall:
             if not entry.committed_in:
                 transaction.prepare(self._invocation.tool.definition)
             yield
-            entry.done = entry.has_result = self._reply.result is not None
-            if entry.done and entry.refusal:
-                # The stored results of other tasks have its refusal, and know nothing of its effect.
-                entry.drop_holders(lambda holder: holder != entry.position)
-            entry.refusal = "" if interrupts(self._raised) else self._reply.error
-            if entry.done and entry.identity not in self._task.finished:
-                self._task.finished.add(entry.identity)
-                if entry.interrupts and not self._answers.places:
-                    entry.interrupts = skip_answers(entry.interrupts)
+            self._note_reply()
         except Exception as error:
             if not interrupts(error):
                 transaction.fail(error)
@@ -198,6 +190,18 @@ class StepCall:
             if self._is_latest:
                 entry.running = False
             entry.superseded |= self._is_read or self._reply.repeated
+
+    def _note_reply(self) -> None:
+        entry = self._entry
+        entry.done = entry.has_result = self._reply.result is not None
+        if entry.done and entry.refusal:
+            # The stored results of other tasks have its refusal, and know nothing of its effect.
+            entry.drop_holders(lambda holder: holder != entry.position)
+        entry.refusal = "" if interrupts(self._raised) else self._reply.error
+        if entry.done and entry.identity not in self._task.finished:
+            self._task.finished.add(entry.identity)
+            if entry.interrupts and not self._answers.places:
+                entry.interrupts = skip_answers(entry.interrupts)
 
     @property
     def _is_latest(self) -> bool:

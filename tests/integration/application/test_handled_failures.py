@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 from concurrent.futures import Future
 from contextlib import suppress
-from itertools import count
 from typing import Any, Self
 
 import httpx
@@ -19,7 +18,7 @@ from langchain_core.tools import StructuredTool, ToolException
 from langgraph import prebuilt
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
-from langgraph.types import Command, RetryPolicy, interrupt
+from langgraph.types import Command, interrupt
 from typing_extensions import override
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
@@ -93,25 +92,6 @@ def test_a_failure_is_remembered_over_an_interrupt(sagas: Countermand, desk: Des
         graph.invoke(Command(resume="yes"), THREAD)
 
     assert desk.booked == []
-
-
-@pytest.mark.parametrize("retried", ["runnable", "node"])
-def test_a_retry_repeats_no_effect(sagas: Countermand, desk: Desk, retried: str) -> None:
-    attempts, agent = count(), desk.agent("book:room")
-
-    def flaky(state: object) -> None:
-        desk.book("seat")
-        agent.invoke(state)
-        if next(attempts) == 0:
-            raise ConnectionError
-
-    node = RunnableLambda(flaky).with_retry(wait_exponential_jitter=False) if retried == "runnable" else flaky
-    with sagas.transaction():
-        sagas.wrap(
-            chain(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False), checkpointer=InMemorySaver())
-        ).invoke(GO, THREAD)
-
-    assert desk.made == ["seat", "room"]
 
 
 _FAILURES = [

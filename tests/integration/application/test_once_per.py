@@ -345,6 +345,7 @@ def test_it_is_right_while_the_record_is_behind(owner: Countermand, desk: Desk, 
     assert (desk.made, desk.booked) == (["bed", "seat", "bed"], ["bed", "seat"])
 
 
+@pytest.mark.real_temporal
 async def test_it_lasts_as_long_as_the_record(sagas: Countermand, desk: Desk, ada: Principal) -> None:
     client, records = await sagas.client(), open_records(sagas.settings)
     booking, first = _commit(sagas, ada, desk.book, "seat")

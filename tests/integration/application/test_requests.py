@@ -175,6 +175,7 @@ def test_a_revoked_request_does_not_come_back(sagas: Countermand) -> None:
     assert parcels == []
 
 
+@pytest.mark.real_temporal
 async def test_a_key_outlasts_the_histories_of_all_its_attempts(sagas: Countermand, desk: Desk) -> None:
     config = keyed()
     with pytest.raises(LookupError):

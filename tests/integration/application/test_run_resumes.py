@@ -5,12 +5,11 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
-from itertools import count, product
-from typing import Any, cast
+from itertools import count
+from typing import Any
 
 import pytest
-from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware, wrap_tool_call
-from langchain_core.runnables import RunnableLambda
+from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
@@ -87,25 +86,6 @@ def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: s
     assert (desk.made, desk.booked) == (["seat", "room"], [])
 
 
-def test_the_functional_api_is_resumed(sagas: Countermand, desk: Desk) -> None:
-    @task
-    def seat() -> object:
-        return desk.book("seat")
-
-    @entrypoint(checkpointer=InMemorySaver())
-    def trip(_given: object) -> None:
-        seat().result()
-        desk.book("seat")
-        interrupt("more?")
-        seat().result()
-
-    for given in (GO, YES):
-        with sagas.transaction():
-            sagas.wrap(trip).invoke(given, THREAD)
-
-    assert desk.booked == ["seat"] * 3
-
-
 @pytest.mark.parametrize(("second", "booked"), [("seat", ["seat"]), ("another", [])])
 @pytest.mark.parametrize("nested", [False, True])
 def test_a_retried_node_never_leaves_two(
@@ -141,21 +121,6 @@ def test_a_block_in_a_node_is_resumed_and_retried(sagas: Countermand, desk: Desk
     assert desk.made == desk.booked == ["seat"]
 
 
-def test_a_middleware_that_retries_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
-    attempts = count()
-
-    @wrap_tool_call
-    def flaky(request: Any, handler: Any) -> Any:
-        answer = handler(request)
-        if next(attempts) == 0:
-            raise ConnectionError
-        return answer
-
-    sagas.wrap(desk.agent("book:seat", middleware=[ToolRetryMiddleware(initial_delay=0), flaky])).invoke(GO)
-
-    assert desk.booked == ["seat"]
-
-
 def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, desk: Desk) -> None:
     options: dict[str, Any] = {"tools": [ask], "checkpointer": InMemorySaver()}
     agent = sagas.wrap(desk.agent("book:seat", "ask:ok book:meal", "book:room", **options))
@@ -169,18 +134,6 @@ def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, de
     assert desk.booked == ["bike"]
     assert [message.type for message in messages[3:8]] == ["ai", "tool", "tool", "ai", "human"]
     assert "Undone: book" in messages[6].text
-
-
-def test_a_replay_of_a_committed_run_books_nothing_but_a_new_turn_does(sagas: Countermand, desk: Desk) -> None:
-    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
-    agent.invoke(GO, THREAD)
-
-    for state in list(agent.get_state_history(THREAD)):
-        agent.invoke(None, state.config)
-    assert desk.booked == ["seat"]
-    agent.invoke(GO, THREAD)
-
-    assert desk.booked == ["seat"] * 2
 
 
 async def test_two_resumes_at_once_book_once(sagas: Countermand, desk: Desk) -> None:
@@ -217,36 +170,6 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
     assert "Undone: book" in agent.get_state(THREAD).values["messages"][-1].text
 
 
-@pytest.mark.parametrize("fails", ["after the task", "within the task", "before the task"])
-def test_a_retry_of_a_tasks_caller_repeats_no_effect(sagas: Countermand, desk: Desk, fails: str) -> None:
-    outages = [ConnectionError()]
-
-    def fail_once(where: str) -> None:
-        if where == fails and outages:
-            raise outages.pop()
-
-    @task
-    def look_up() -> None:
-        pass
-
-    @task
-    def book_seats() -> None:
-        desk.book("seat")
-        desk.book("seat")
-        fail_once("within the task")
-
-    @entrypoint(checkpointer=InMemorySaver(), retry_policy=AT_ONCE)
-    def trip(_given: object) -> None:
-        look_up().result()
-        fail_once("before the task")
-        book_seats().result()
-        fail_once("after the task")
-
-    cast("Any", sagas.wrap(trip)).invoke(GO, THREAD)
-
-    assert (outages, desk.made, desk.booked) == ([], ["seat", "seat"], ["seat", "seat"])
-
-
 def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effect(sagas: Countermand) -> None:
     references, sent = count(), list[int]()
 
@@ -268,90 +191,6 @@ def test_a_task_that_is_repeated_with_another_argument_has_no_second_final_effec
         sagas.wrap(chain(node, retry_policy=AT_ONCE)).invoke(GO)
 
     assert sent == [0]
-
-
-def two_bookings(desk: Desk, *, child: str, fails: str, recovery: str) -> Any:
-    """A node that books in a child, asks, and books in another. It fails once, at the place ``fails``."""
-    outages, asked = [ConnectionError()], list[bool]()
-
-    def fail_once(where: str) -> None:
-        if where == fails and outages:
-            raise outages.pop()
-
-    def book(what: str) -> None:
-        fail_once("before the call")
-        desk.book(what)
-        fail_once("after the call")
-
-    def book_in_node(state: Any) -> None:
-        book(state["messages"][-1].text)
-
-    own_retry = AT_ONCE if recovery == "the child's retry" else None
-    as_task = task(retry_policy=own_retry)(book)
-    as_graph = chain(book_in_node, retry_policy=own_retry)
-
-    def run(what: str) -> object:
-        return as_task(what).result() if child == "task" else as_graph.invoke({"messages": [what]})
-
-    def run_and_fail(what: str) -> None:
-        run(what)
-        fail_once("on the resume, after the child" if asked else "after the child")
-
-    def node(_state: object) -> None:
-        fail_once("on the resume" if asked else "at the start")
-        try:
-            first = RunnableLambda(run_and_fail)
-            (first.with_retry(wait_exponential_jitter=False) if recovery == "with_retry" else first).invoke("flight")
-        except ConnectionError:
-            if recovery != "a handler":
-                raise
-            run("flight")
-        asked.append(True)
-        interrupt("a hotel too?")
-        run("hotel")
-
-    retry = AT_ONCE if recovery == "the node's retry" else None
-    return chain(node, checkpointer=InMemorySaver(), retry_policy=retry)
-
-
-NOT_RESUMED = "can't be resumed: it ran a @task or a subgraph after a failure"
-NOT_RETRIED = "can't be retried after it was resumed"
-
-
-@pytest.mark.parametrize(
-    ("fails", "recovery", "error"),
-    [
-        *product(
-            ["before the call", "after the call", "after the child"],
-            ["the node's retry", "a handler", "with_retry"],
-            [NOT_RESUMED],
-        ),
-        ("on the resume", "the node's retry", NOT_RETRIED),
-        ("on the resume, after the child", "with_retry", NOT_RETRIED),
-    ],
-)
-@pytest.mark.parametrize("child", ["task", "subgraph"])
-def test_a_run_stops_if_a_failure_and_a_resume_could_mix_up_its_children(
-    sagas: Countermand, desk: Desk, *, child: str, fails: str, recovery: str, error: str
-) -> None:
-    """LangGraph could run the flight's child again, or give its result to the hotel's."""
-    graph = sagas.wrap(two_bookings(desk, child=child, fails=fails, recovery=recovery))
-    graph.invoke(GO, THREAD)
-
-    with pytest.raises(CountermandError, match=error):
-        graph.invoke(YES, THREAD)
-
-    assert (desk.made, desk.booked) == (["flight"], [])
-
-
-@pytest.mark.parametrize("child", ["task", "subgraph"])
-def test_a_node_whose_child_has_retried_by_itself_is_resumed(sagas: Countermand, desk: Desk, child: str) -> None:
-    graph = sagas.wrap(two_bookings(desk, child=child, fails="after the call", recovery="the child's retry"))
-
-    for given in (GO, YES):
-        graph.invoke(given, THREAD)
-
-    assert desk.made == desk.booked == ["flight", "hotel"]
 
 
 async def test_a_task_that_a_failed_attempt_has_left_running_has_no_effect(sagas: Countermand, desk: Desk) -> None:

@@ -74,7 +74,11 @@ def run(first: int, end: int, *, keep: Path, served: bool = False, real: bool = 
             file.write(result.model_dump_json() + "\n")
     results = [*_read(keep).values()]
     lines = [
-        *(f"{each.seed}: {each.outcome} (plain: {each.plain}): {each.why}" for each in results if each.outcome in _WRONG),
+        *(
+            f"{each.seed}: {each.outcome} (plain: {each.plain}): {each.why}"
+            for each in results
+            if each.outcome in _WRONG
+        ),
         f"{len(results):,} seeds",
         *(f"{number:7,}  {outcome}" for outcome, number in Counter(each.outcome for each in results).most_common()),
     ]

@@ -14,6 +14,9 @@ from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option,
 
 T = TypeVar("T")
 
+GATE_SEEDS = 600
+"""How many seeds the gate runs, from 0."""
+
 _SHAPES = ((0.2, 1, 4), (0.35, 1, 4), (0.35, 2, 6), (0.6, 3, 10))
 """The share of the rare features that a program may use, how deep its children nest, and its most calls."""
 
@@ -31,8 +34,15 @@ _STAGED = {Kind.GRAPH, Kind.BRANCH, Kind.LOOP, Kind.SEND}
 _RECOVERS = {Option.RETRY, Option.WITH_RETRY, Option.OWN_LOOP, Option.HANDLER, Option.OTHER_HANDLER}
 
 _STATEMENTS = {
-    Kind.CALL: 6, Kind.ASK: 2, Kind.TASK: 3, Kind.GATHER: 2, Kind.REPEAT: 1, Kind.FALLBACK: 1, Kind.GRAPH: 3, Kind.AGENT: 2
-}  # fmt: skip
+    Kind.CALL: 6,
+    Kind.ASK: 2,
+    Kind.TASK: 3,
+    Kind.GATHER: 2,
+    Kind.REPEAT: 1,
+    Kind.FALLBACK: 1,
+    Kind.GRAPH: 3,
+    Kind.AGENT: 2,
+}
 _STAGES = {Kind.NODE: 7, Kind.PARALLEL: 3, Kind.SEND: 2, Kind.LOOP: 3, Kind.GRAPH: 2, Kind.AGENT: 1}
 
 _BODIES: Mapping[Kind, tuple[int, int, Mapping[Kind, int]]] = {
@@ -128,8 +138,13 @@ def _chances_of_options(part: Part, within: Kind | None) -> Mapping[Option, floa
     chances: Mapping[Kind, Mapping[Option, float]] = {
         Kind.CALL: {Option.VARIES: 0.5, Option.CHAINED: 0.15 * (within is not Kind.TURN)},
         Kind.NODE: {
-            **{Option.RETRY: 0.6, Option.HANDLER: 0.4, Option.OTHER_HANDLER: 0.4, Option.CACHE: 0.5},
-            **{Option.TIMEOUT: 0.6, Option.GOTO: 0.5, Option.BREAKPOINT: 0.3},
+            Option.RETRY: 0.6,
+            Option.HANDLER: 0.4,
+            Option.OTHER_HANDLER: 0.4,
+            Option.CACHE: 0.5,
+            Option.TIMEOUT: 0.6,
+            Option.GOTO: 0.5,
+            Option.BREAKPOINT: 0.3,
         },
         Kind.TASK: {Option.RETRY: 0.5, Option.OWN_LOOP: 0.5 * (within is not Kind.GATHER), Option.CACHE: 0.4},
         Kind.GRAPH: {
@@ -161,7 +176,9 @@ def _user(draw: Random, program: Part, user: User) -> User:
         durability=draw.choice(("async", "async", "sync", "exit")),
         # LangGraph may show only one question of parallel ``@task``s, and then refuses an answer without an id.
         answers=_pick(draw, {"all": 4, "one": 2, "bare": 3 * (not program.has(Kind.GATHER))}),
-        at_pause=_pick(draw, {"nothing": 6, "no answer": 1, "rejected input": 1, "update": 4 * is_sequence, "release": 1}),
+        at_pause=_pick(
+            draw, {"nothing": 6, "no answer": 1, "rejected input": 1, "update": 4 * is_sequence, "release": 1}
+        ),
         sequel=_pick(draw, {"nothing": 10, "message": 1, "replay": 2, "edit": 1}),
         on_fork=draw.choice(("tell", "tell", "undo")),
     )
@@ -172,7 +189,9 @@ def _is_plain_stage(stage: Part) -> bool:
 
 
 def _fault(draw: Random, program: Part, user: User) -> Fault:
-    places = [(part, above) for part, above in program.walk() if part.kind in {Kind.CALL, Kind.ASK, Kind.TURN, Kind.TASK}]
+    places = [
+        (part, above) for part, above in program.walk() if part.kind in {Kind.CALL, Kind.ASK, Kind.TURN, Kind.TASK}
+    ]
     guarded = [part for part, above in places if any(each.options & _RECOVERS for each in above)]
     timed = [part for part, above in places if any(Option.TIMEOUT in each.options for each in above)]
     weights = {

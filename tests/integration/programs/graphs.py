@@ -103,7 +103,9 @@ class _Model(OfflineModel):
         last: Any = messages[-len(results) - 1]
         refused = {result.tool_call_id for result in results if result.status == "error"}
         # It gives up after two more tries.
-        again = [call | {"id": f"{call['id']}."} for call in last.tool_calls if call["id"] in refused] if refused else []
+        again = (
+            [call | {"id": f"{call['id']}."} for call in last.tool_calls if call["id"] in refused] if refused else []
+        )
         if again and Option.PERSISTS in self.program.options and not again[0]["id"].endswith("..."):
             return AIMessage(last.text, tool_calls=again)
         number = int(last.text) + 1 if results else 0

@@ -5,14 +5,13 @@ import time
 import traceback
 import uuid
 from collections import Counter
-from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from types import NoneType
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
-from countermand.saga.model.reports import CauseKind, Compensation, ResidualStatus
+from countermand.saga.model.reports import CauseKind, ResidualStatus
 from tests.integration.programs.case import PROVIDER, Case, Option, Trouble
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
@@ -210,7 +209,7 @@ class _Trial:
         return Outcome.COMPENSATED if state in {None, SagaState.COMPENSATED} else Outcome.NEEDS_ATTENTION
 
     def _final_report(self, ending: Ending) -> SagaReport | None:
-        """The report once no undo is under way. An error of the program's own has none, and says that nothing remains."""
+        """The report once no undo is under way. The program's own error has none, and says that nothing remains."""
         report = ending.report
         if report is None and isinstance(ending.error, asyncio.CancelledError) and self._world.receipts != self._kept:
             # A cancel says nothing, so the application has to look.
@@ -230,7 +229,9 @@ class _Trial:
         tried_again = (wanted - found) & tally(self._world.refused.elements()) & found
         wanted = wanted - tried_again
         if found != wanted and not (ending.receipts is None and self._case.program.has(Option.OTHER_HANDLER)):
-            raise _Wrong(Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}")
+            raise _Wrong(
+                Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}"
+            )
         if ending.receipts is None:
             return
         named = {receipt for receipt in ending.receipts if not receipt.startswith(("handled(", "notify("))}
@@ -248,7 +249,9 @@ class _Trial:
         unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
         sure = Counter(residual.tool for residual in residuals if residual.status not in unsure)
         if not sure <= remains <= listed:
-            raise _Wrong(Outcome.FALSE_REPORT, f"{report and report.state}: lists {_list(listed)}, {_list(remains)} remain")
+            raise _Wrong(
+                Outcome.FALSE_REPORT, f"{report and report.state}: lists {_list(listed)}, {_list(remains)} remain"
+            )
         doubles = [effect for effect in (tally(self._world.receipts) - wanted).elements() if "(other" not in effect]
         if doubles:
             raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} remain, and are reported")

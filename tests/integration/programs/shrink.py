@@ -64,4 +64,8 @@ def _unpacked(part: Part, within: Part) -> tuple[Part, ...]:
     if part.kind is Kind.PARALLEL:
         return tuple(stage for branch in part.body for stage in branch.body)
     is_stage = within.kind in {Kind.GRAPH, Kind.BRANCH, Kind.LOOP}
-    return part.body if part.kind in {*_HAS_CODE, Kind.GATHER} or (is_stage and part.kind in {Kind.GRAPH, Kind.LOOP, Kind.SEND}) else ()
+    return (
+        part.body
+        if part.kind in {*_HAS_CODE, Kind.GATHER} or (is_stage and part.kind in {Kind.GRAPH, Kind.LOOP, Kind.SEND})
+        else ()
+    )

@@ -273,7 +273,9 @@ class InProcessUser:
         if request.message is not None or request.checkpoint is not None:
             self._before_request = self._newest_checkpoint()
         for _ in range(_MOST_RESUMES + (2 + len(self._case.faults)) * self._case.program.most_pauses):
-            self._world.trace.append(f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})")
+            self._world.trace.append(
+                f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
+            )
             result, error = self._process.invoke(given, config)
             config = self._thread
             if (writes := self._process.surviving_writes) is not None:
@@ -305,7 +307,9 @@ class InProcessUser:
 
     def _start_process(self, saver: InMemorySaver | None) -> None:
         process = _OwnProcess(self._case, self._world, saver)
-        self._builder = Builder(self._case, self._world, process, DECLARED if self._sagas else UNDECLARED, self._renamed)
+        self._builder = Builder(
+            self._case, self._world, process, DECLARED if self._sagas else UNDECLARED, self._renamed
+        )
         # In plain LangGraph, a cached node would skip its effects even without a fault.
         process.graph = self._builder.build(checkpointer=saver, cache=InMemoryCache() if self._sagas else None)
         if self._sagas:

@@ -19,6 +19,7 @@ from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # pyright: 
 from temporalio.bridge.worker import WorkerConfig
 from typing_extensions import override
 
+from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from tests.support.temporal.activations import run_turns
 from tests.support.temporal.activities import CANCELLED, ScheduledActivity, timed_out
 from tests.support.temporal.clock import now
@@ -264,7 +265,9 @@ class PolledActivity(ScheduledActivity):
         await asyncio.wait(ends, timeout=limit or None, return_when=asyncio.FIRST_COMPLETED)
         if result.done():
             return result.result()
-        worker.cancel_attempt(token, "is_not_found")
+        # The worker learns with its next heartbeat that the attempt was given up.
+        delay = HEARTBEAT_INTERVAL.total_seconds()
+        asyncio.get_running_loop().call_later(delay, worker.cancel_attempt, token, "is_not_found")
         if self._reported.done():
             reported = self._reported.result()
             self._reported = asyncio.get_running_loop().create_future()

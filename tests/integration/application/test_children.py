@@ -1,0 +1,157 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false
+"""The ``@task``s and subgraphs of code that runs again, where a program does not do the same each time.
+
+The generated programs always do, and cover the rest.
+"""
+
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import pytest
+from langchain_core.runnables import RunnableLambda
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import task
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused, compensable
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+YES: Any = Command(resume="yes")
+AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)
+
+
+def as_child(kind: str, code: Any) -> Any:
+    """A function that runs code as a ``@task`` or as a subgraph."""
+    if kind == "task":
+        return lambda: task(code)(None).result()
+    return lambda: chain(code).invoke(GO)
+
+
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+def test_a_retry_runs_its_children_again_so_that_it_can_reject_their_results(
+    sagas: Countermand, desk: Desk, kind: str
+) -> None:
+    drafts: list[str] = []
+
+    def book_and_draft(_state: object) -> None:
+        desk.book("seat")
+        drafts.append("good" if drafts else "bad")
+
+    def node(_state: object) -> None:
+        as_child(kind, book_and_draft)()
+        if drafts[-1] == "bad":
+            raise ConnectionError
+        interrupt("send it?")
+        as_child(kind, lambda _: desk.book("stamp") and None)()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    for given in (GO, YES):
+        graph.invoke(given, THREAD)
+
+    assert (drafts, desk.made, desk.booked) == (["bad", "good"], ["seat", "stamp"], ["seat", "stamp"])
+
+
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+def test_an_effect_that_only_a_retry_has_had_is_not_committed_unseen(sagas: Countermand, kind: str) -> None:
+    """The resumed node gets the stored result of the first attempt, whose call was refused."""
+    desk = Desk()
+    refusals = [ToolRefused("not yet")]
+    attempts = count()
+
+    @compensable(undo=desk.cancel)
+    def book(what: str) -> dict[str, int]:
+        if refusals:
+            raise refusals.pop()
+        return desk.reserve(what)
+
+    def try_to_book(_state: object) -> None:
+        with suppress(ToolRefused):
+            book("seat")
+
+    def node(_state: object) -> None:
+        as_child(kind, try_to_book)()
+        if next(attempts) == 0:
+            raise ConnectionError
+        interrupt("done?")
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph.invoke(GO, THREAD)
+    with pytest.raises(SagaRolledBack):
+        graph.invoke(YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["seat"], [])
+
+
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+def test_a_resumed_node_that_skips_a_child_does_not_commit_its_effect(
+    sagas: Countermand, desk: Desk, kind: str
+) -> None:
+    runs = count()
+
+    def node(_state: object) -> None:
+        if next(runs) == 0:
+            as_child(kind, lambda _: desk.book("seat") and None)()
+        interrupt("a room too?")
+        desk.book("room")
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    with pytest.raises(SagaRolledBack, match="repeated without that call"):
+        graph.invoke(YES, THREAD)
+
+    assert desk.booked == []
+
+
+def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:
+    outages = [ConnectionError()]
+
+    @task
+    def book(what: str) -> object:
+        return desk.book(what)
+
+    def node(_state: object) -> None:
+        book("flight").result()
+        interrupt("sure?")
+        if outages:
+            raise outages.pop()
+        interrupt("a hotel too?")
+        book("hotel").result()
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph.invoke(GO, THREAD)
+    with pytest.raises(CountermandError, match="resumed, retried and resumed again"):  # noqa: PT012 - older releases ask once more
+        while graph.invoke(YES, THREAD).get("__interrupt__"):
+            pass
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+@pytest.mark.parametrize(
+    ("how", "made", "booked"),
+    [("own loop", ["seat"], []), ("with_retry", ["seat"], ["seat"]), ("other words", ["seat"] * 2, ["seat"] * 2)],
+)
+def test_a_subagent_that_gets_the_same_job_twice_has_its_effect_once(
+    sagas: Countermand, desk: Desk, how: str, made: list[str], booked: list[str]
+) -> None:
+    agent = desk.agent("book:seat")
+    rejections = [ValueError("its answer is not JSON")]
+
+    def delegate(job: str) -> None:
+        agent.invoke({"messages": [job]})
+        if rejections:
+            raise rejections.pop()
+
+    def node(_state: object) -> None:
+        if how == "with_retry":
+            RunnableLambda(delegate).with_retry(wait_exponential_jitter=False).invoke("a seat")
+            return
+        with suppress(ValueError):
+            delegate("a seat")
+        delegate("a seat" if how == "own loop" else "a seat for Bob")
+
+    with suppress(SagaRolledBack):
+        sagas.wrap(chain(node)).invoke(GO)
+
+    assert (desk.made, desk.booked) == (made, booked)
