@@ -123,6 +123,12 @@ class Children:
                 # No earlier attempt has taken a number after all.
                 del self._memo.misnumbered[self._task_id]
 
+    @property
+    def subgraphs(self) -> list[int]:
+        """The numbers of the running attempt's subgraphs, except those that have failed."""
+        with self._lock:
+            return [child.number for child in self._live if child.kind == "graph"]
+
     def number_of_running_subgraph(self) -> int:
         """Call it from a callback of a subgraph's task, if that task's id does not tell the subgraph's number."""
         parent, number = _last_subgraph.get() or (None, 0)
@@ -193,7 +199,7 @@ class Children:
         self._memo.child_failed(self._attempts[-1].position, child)
 
     def _stop_misnumbered(self) -> None:
-        node = self._attempts[-1].position[-1].path.partition("[")[0]
+        node = self._attempts[-1].position[-1].node
         self._transaction.fail(
             CountermandError(
                 f"{node} was resumed, retried and resumed again, and LangGraph may have mixed up the results of its "

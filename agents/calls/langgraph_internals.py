@@ -91,6 +91,11 @@ def has_unaddressed_answer(saved: CheckpointTuple) -> bool:
 
 def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:
     """The nodes that a checkpoint has yet to run, and that the graph lacks. LangGraph would skip them silently."""
+    return sorted(awaited_nodes(saved) - graph.nodes.keys())
+
+
+def awaited_nodes(saved: CheckpointTuple) -> set[str]:
+    """The nodes that a checkpoint has yet to run."""
     written = [(channel, value) for _, channel, value in saved.pending_writes or []]
     awaited: set[str] = set()
     for channel, value in (*saved.checkpoint["channel_values"].items(), *written):
@@ -100,7 +105,7 @@ def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:
         # A join that no branch has reached is an empty set.
         elif channel.startswith(_TRIGGERS) and value not in (set(), (set(), False), [set(), False]):
             awaited.add(channel.rpartition(":")[2])
-    return sorted(awaited - graph.nodes.keys() - {END})
+    return awaited - {END}
 
 
 def current_messages() -> Sequence[object]:
@@ -255,6 +260,16 @@ def subgraph_number(task_id: str) -> int | None:
     """
     *before, _ = task_id.split("|")
     return None if not before else int(before[-1]) if before[-1].isdigit() else 0
+
+
+def namespace_of(task_id: str, number: int) -> str:
+    """The namespace of the checkpoints of a task's subgraph."""
+    return f"{task_id}|{number}" if number else task_id
+
+
+def is_breakpoint(error: errors.GraphInterrupt) -> bool:
+    """Whether an interrupt has no question."""
+    return not (error.args and error.args[0])
 
 
 def is_called(metadata: Mapping[str, Any]) -> bool:

@@ -178,6 +178,7 @@ class _Runs(BaseModel):
     finishes: str = ""
     replays: bool = False
     misnumbered: dict[str, int] = {}
+    returned: list[tuple[Position, str]] = []
 
 
 class CallMemo:
@@ -219,6 +220,11 @@ class CallMemo:
         return self._runs.finishes
 
     @property
+    def replays(self) -> bool:
+        """Whether its run repeats one whose saga has committed."""
+        return self._runs.replays
+
+    @property
     def misnumbered(self) -> dict[str, int]:
         """By the id of a task: the first number under which its retry has stored the result of another ``@task``."""
         return self._runs.misnumbered
@@ -226,7 +232,7 @@ class CallMemo:
     @property
     def is_empty(self) -> bool:
         """Whether a run that resumes this one could do without it."""
-        return not (self.entries or self.unfinished.stops or self.misnumbered)
+        return not (self.entries or self.unfinished.stops or self.unfinished.waits_in_subgraph or self.misnumbered)
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.
@@ -287,7 +293,7 @@ class CallMemo:
             self._unacknowledged = {key: sent for key, sent in self._unacknowledged.items() if sent[0] > number}
 
     def _changes(self) -> JsonObject:
-        notes: JsonObject = {"runs": self._runs.model_dump()}
+        notes: JsonObject = {"runs": self._runs.model_dump(mode="json")}
         if decision := self.decision.model_dump(exclude_defaults=True):
             notes["decision"] = decision
         if (unfinished := self.unfinished.dump()) or _UNFINISHED in self._sent:
@@ -337,6 +343,23 @@ class CallMemo:
         with self._lock:
             for entry in self.entries:
                 entry.drop_holders(is_dead)
+            self._runs.returned = [(parent, graph) for parent, graph in self._runs.returned if parent != position]
+
+    def graph_returned(self, parent: Position, graph: str) -> None:
+        """Record that a subgraph has reached its end, while its parent goes on."""
+        with self._lock:
+            if self._within(parent, graph):
+                self._runs.returned.append((parent, graph))
+
+    def graph_started(self, parent: Position, graph: str, step: int) -> None:
+        """Record the first task of a subgraph. If that had returned, its superstep has no stored results.
+
+        This is normal with ``durability="exit"``. The tasks alone would not show it if a release has renamed one.
+        """
+        with self._lock:
+            if (parent, graph) in self._runs.returned:
+                self._runs.returned.remove((parent, graph))
+                self._release_from(parent, graph, step)
 
     def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
         """Release the calls of the children that a task has left behind. Their stored results still hold them."""
@@ -460,11 +483,10 @@ class CallMemo:
             return self._add(position, tool, args, by_model=by_model)
 
     def abandon_after(self, graph: str, step: int) -> None:
-        """Release the calls that ``graph`` made after superstep ``step``, because new input has dropped their tasks."""
+        """Release the calls that ``graph`` made after superstep ``step``, since the run has none of their results."""
         self.unfinished.dismiss_waiting(graph)
         with self._lock:
-            for entry in self.entries:
-                entry.release(lambda made_at: is_within(made_at, (), graph) and made_at[0].step > step)
+            self._release_from((), graph, step + 1)
 
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
@@ -606,6 +628,10 @@ class CallMemo:
         entry.skips = tuple(other.identity for other in self.forgotten() if not are_parallel(position, other.position))
         self.entries.append(entry)
         return entry
+
+    def _release_from(self, parent: Position, graph: str, step: int) -> None:
+        for entry in self.entries:
+            entry.release(lambda made_at: is_within(made_at, parent, graph) and made_at[len(parent)].step >= step)
 
     def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
         depth = len(parent)

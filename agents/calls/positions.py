@@ -50,6 +50,11 @@ class Level(NamedTuple):
     path: str
 
     @property
+    def node(self) -> str:
+        """The name of its node, or of its ``@task``."""
+        return self.path.partition("[")[0]
+
+    @property
     def child(self) -> Child | None:
         """The child that it is or belongs to, for any level but the outermost; None if its graph has its own thread."""
         if self.graph == CALLED:
@@ -88,7 +93,7 @@ def child_of(parent: Position, position: Position) -> Child | None:
 
 def without_numbers(position: Position) -> list[str]:
     """What a task's position has in common with its positions in other series."""
-    return [level.path.partition("[")[0] if level.graph == CALLED else level.path for level in position]
+    return [level.node if level.graph == CALLED else level.path for level in position]
 
 
 def first_difference(one: Position, other: Position) -> tuple[Level, Level] | None:

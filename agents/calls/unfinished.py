@@ -173,6 +173,12 @@ class Unfinished:
         with self._lock:
             return [*self._waiting.values()]
 
+    @property
+    def waits_in_subgraph(self) -> bool:
+        """Whether a task of a subgraph waits. Only the outermost graph shows its nodes before they run."""
+        with self._lock:
+            return any(level.graph != CALLED for task in self._waiting for level in task[1:])
+
     def task_paused(self, position: Position, path: str) -> None:
         """Record that a task has paused the run."""
         with self._lock:
@@ -182,6 +188,9 @@ class Unfinished:
         """Record that a task runs. If it has paused the run, it no longer waits."""
         with self._lock:
             self._waiting.pop(_without_steps(position), None)
+            # Only its node is known of a task that a breakpoint has kept from starting.
+            node = position[-1]._replace(path=position[-1].node)
+            self._waiting.pop(_without_steps((*position[:-1], node)), None)
 
     def dismiss_waiting(self, run: str) -> None:
         """Record that a run no longer waits for the tasks that have paused it."""

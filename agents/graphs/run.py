@@ -23,11 +23,13 @@ from langgraph.types import Command
 from countermand.agents.calls.approvals import Question, addressed, answers_in
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
+    awaited_nodes,
     interrupts,
     names_interrupts,
     without_stale_answers,
 )
 from countermand.agents.calls.notices import notice_of
+from countermand.agents.calls.positions import Level
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import KEEP_NODES, Check, Finished, Transaction, TransactionOptions, logger
 from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spent_on
@@ -379,10 +381,23 @@ class Run:
             decision.abort_reason = decision.abort_reason or f"another run of this thread has spent too: {refusal}"
 
     async def _note_pause(self, caller: Caller) -> None:
+        await self._note_breakpoints(caller)
         await self._begin_saga(caller)
         self._paused = True
         self.transaction.unfinished.discard(self)
         self.transaction.memo.paused.append(self._root.name)
+
+    async def _note_breakpoints(self, caller: Caller) -> None:
+        """Note the nodes before which subgraphs have stopped. After a release that renames one, LangGraph skips it."""
+        thread = self.thread or self._served_thread
+        if thread is None:
+            return
+        for subgraph in self.watcher.at_breakpoints:
+            at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": subgraph.namespace}}
+            saved = await thread.read(at, caller)
+            for node in awaited_nodes(saved) if saved else ():
+                task = (*subgraph.parent, Level(str(subgraph.number), 0, node))
+                self.transaction.memo.unfinished.task_paused(task, f"{subgraph.path}/{node}")
 
     async def _follow(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         """Continue the thread's last run if the input resumes it; on new input, settle that run's saga.
@@ -397,13 +412,7 @@ class Run:
         if self.input is None or isinstance(self.input, Command):
             stamp = await self._resume(thread, origin, caller)
             if origin.edits or thread.checkpoint_id:
-                at_most = origin.edits + bool(thread.checkpoint_id)
-                # The first task tells by how much. But a breakpoint or a crash may come before it.
-                transaction.memo.shift(stamp.run, after=origin.step, by=at_most)
-                self.watcher.renumbered = (origin.step, at_most)
-            if not origin.is_paused_here:
-                # The tasks have run before a crash, an update has answered for them, or a fork may never reach them.
-                transaction.memo.unfinished.dismiss_waiting(stamp.run)
+                self._go_on_after_edit(thread, origin, stamp.run)
         elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
             stamp = await self._continue(origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)
@@ -420,6 +429,20 @@ class Run:
                     logger.warning("saga %s: %s", report.id, notice)
                     caller.send(_report_event(report))
         return stamp
+
+    def _go_on_after_edit(self, thread: Thread, origin: Origin, run: str) -> None:
+        """Adapt the memo to the supersteps that updates have added, and that a fork will add."""
+        memo = self.transaction.memo
+        at_most = origin.edits + bool(thread.checkpoint_id)
+        # The first task tells by how much. But a breakpoint or a crash may come before it.
+        memo.shift(run, after=origin.step, by=at_most)
+        self.watcher.renumbered = (origin.step, at_most)
+        if thread.checkpoint_id and self.input is None and memo.replays:
+            # A replay runs the whole next superstep again, also if a release has renamed its nodes.
+            memo.abandon_after(run, origin.step)
+        if not origin.is_paused_here:
+            # An update has answered for the paused tasks, or a fork may never reach them.
+            memo.unfinished.dismiss_waiting(run)
 
     async def _resume(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""

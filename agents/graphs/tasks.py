@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from typing import Any, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn, cast
 from uuid import UUID
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
@@ -17,11 +17,13 @@ from countermand.agents.calls.langgraph_internals import (
     Counters,
     current_messages,
     interrupts,
+    is_breakpoint,
     is_called,
+    namespace_of,
     path_of,
     subgraph_number,
 )
-from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level
+from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level, Position
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.siblings import Place, Sibling, Siblings, Status
 from countermand.agents.calls.step import Task, agent_in
@@ -59,6 +61,22 @@ class _Execution:
     detached: int = 0
 
 
+class Subgraph(NamedTuple):
+    """A subgraph that a task has run. It need not have had a task of its own.
+
+    Attributes:
+        parent: That task's position.
+        number: Its number among that task's subgraphs.
+        path: The names of the nodes and tools that lead to it.
+        namespace: That of its checkpoints.
+    """
+
+    parent: Position
+    number: int
+    path: str
+    namespace: str
+
+
 class TaskWatcher(GraphCallbackHandler):
     """Gives each task its position, and tells the memo which code has failed or runs again.
 
@@ -67,6 +85,7 @@ class TaskWatcher(GraphCallbackHandler):
         root: The run of the outermost graph.
         output: What that graph has returned.
         endings: Sees whether its agents finish.
+        at_breakpoints: The subgraphs of the tasks that a breakpoint within them has paused.
         renumbered: After which superstep an update or a fork has added steps, and how many at most.
     """
 
@@ -79,6 +98,7 @@ class TaskWatcher(GraphCallbackHandler):
         self.output: object = None
         self.endings = Endings(outer.transaction, options.may_end_early)
         self.renumbered: tuple[int, int] | None = None
+        self.at_breakpoints: list[Subgraph] = []
         self._transaction, self._memo = outer.transaction, outer.transaction.memo
         self._graphs: dict[UUID | None, GraphRun] = {}
         self._executions: dict[str, _Execution] = {}
@@ -137,11 +157,8 @@ class TaskWatcher(GraphCallbackHandler):
         elif (execution := self._within.get(run_id)) and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             execution.graph.interrupted = True
-            # A handler need not run again: its node may succeed when the run is resumed.
-            is_handler = any(level.path.startswith(HANDLER) for level in execution.task.position)
-            must_continue = execution.graph.resumable and not (is_handler or execution.task.is_left_over)
-            if execution.run_id == run_id and must_continue:
-                self._memo.unfinished.task_paused(execution.task.position, execution.speaker.agent.path)
+            if execution.run_id == run_id:
+                self._note_pause(execution, error)
         elif is_failure(error):
             self._note_failure(run_id)
 
@@ -298,7 +315,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._find_counters()
             names = (*outer.path, node)
         else:
-            graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
+            graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id, step)
             graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
             names = (*graph.path, node)
         if self.renumbered is not None:
@@ -332,7 +349,7 @@ class TaskWatcher(GraphCallbackHandler):
         if counters and (execution := self._executions.get(counters.task_id)):
             execution.children.number_with(counters)
 
-    def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
+    def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> GraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
         outer = cast("_Execution", self._within[run_id])
         if (number := subgraph_number(task_id)) is None:
@@ -349,6 +366,7 @@ class TaskWatcher(GraphCallbackHandler):
         outer.task.on_failure.append((run_id, partial(self._memo.set_failed, position, name, failed=True)))
         self._memo.set_failed(position, name, failed=False)
         self._memo.running_graphs.add((position, name))
+        self._memo.graph_started(position, name, step)
         return graph
 
     def _stop(self, reason: str) -> NoReturn:
@@ -363,6 +381,8 @@ class TaskWatcher(GraphCallbackHandler):
             self._memo.running_graphs.discard((graph.parent, graph.name))
             if is_failure(error) and not graph.name.startswith(DETACHED):
                 outer.children.set_failed(Child("graph", int(graph.name)))
+            if error is None:
+                self._memo.graph_returned(graph.parent, graph.name)
             # The interrupt of a graph with its own thread does not pause the graph around it.
             is_left_paused = graph.stopped and graph.name.startswith(DETACHED)
             if is_left_paused or not isinstance(error, GraphInterrupt):
@@ -384,6 +404,18 @@ class TaskWatcher(GraphCallbackHandler):
                 continue
             if not self._transaction.graph_tools.is_declared(message.name, in_subgraph=graph is not self.root):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
+
+    def _note_pause(self, execution: _Execution, interrupt: GraphInterrupt) -> None:
+        """Note that a task has to run again before the saga can commit."""
+        position = execution.task.position
+        # A handler need not run again: its node may succeed when the run is resumed.
+        is_handler = any(level.path.startswith(HANDLER) for level in position)
+        if is_handler or execution.task.is_left_over or not execution.graph.resumable:
+            return
+        path = execution.speaker.agent.path
+        self._memo.unfinished.task_paused(position, path)
+        for number in execution.children.subgraphs if is_breakpoint(interrupt) else ():
+            self.at_breakpoints.append(Subgraph(position, number, path, namespace_of(execution.id, number)))
 
     def _note_failure(self, run_id: UUID) -> None:
         """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
