@@ -35,7 +35,7 @@ from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
+from countermand.saga.model.types import JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
@@ -497,7 +497,7 @@ class ApplicationSaga:
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
             if details.identity not in self._questions:
                 self._ask(details.identity, call, rule)
-            raise (Deferred if call.tool.effect is Effect.IRREVERSIBLE else ToolRefused)("it waits for an approval")
+            raise Deferred("it waits for an approval")
         if not self._client:
             # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
             self._questions.pop(details.identity, None)

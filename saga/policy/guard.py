@@ -403,7 +403,7 @@ def _pays(payment: Step | Call, call: Call) -> bool:
 
 
 class Deferred(ToolRefused):
-    """An irreversible call will be sent again after its approval. It has not failed, and another one may come first."""
+    """A call will be sent again after its approval. It has not failed, so an irreversible one may come first."""
 
 
 @dataclass(eq=False)
