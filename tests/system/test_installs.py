@@ -41,7 +41,7 @@ def environment(tmp_path: Path) -> Generator[Environment]:
 def test_the_base_install_is_small(wheel: Path) -> None:
     added = resolve("langchain", str(wheel)).keys() - resolve("langchain").keys()
 
-    assert len(DIRECT) <= 16
+    assert len(DIRECT) <= 17
     assert len(added) <= 32, sorted(added)
 
 

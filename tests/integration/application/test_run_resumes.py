@@ -4,6 +4,7 @@
 
 import asyncio
 from contextlib import suppress
+from copy import deepcopy
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -119,6 +120,15 @@ def test_a_block_in_a_node_is_resumed_and_retried(sagas: Countermand, desk: Desk
         graph.invoke(given, THREAD)
 
     assert desk.made == desk.booked == ["seat"]
+
+
+def test_an_error_can_be_copied_as_a_checkpointer_or_a_task_queue_does(sagas: Countermand, desk: Desk) -> None:
+    with pytest.raises(SagaRolledBack) as raised:
+        sagas.wrap(desk.agent("book:seat", "book:car")).invoke(GO)
+
+    copied = deepcopy(raised.value)
+
+    assert (str(copied), copied.report) == (str(raised.value), raised.value.report)
 
 
 def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, desk: Desk) -> None:

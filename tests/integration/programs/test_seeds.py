@@ -1,17 +1,14 @@
 """The seeds of the gate: in process, as served graphs, and on Temporal's real server."""
 
-from collections.abc import Generator
 from functools import partial
 
 import pytest
-from temporalio.client import Client
 
 from countermand import Countermand
 from tests.integration.programs.case import Case, Kind, Trouble
 from tests.integration.programs.generate import GATE_SEEDS, generate
 from tests.integration.programs.judge import VIOLATIONS, Outcome, Verdict, judge
 from tests.integration.programs.shrink import shrink
-from tests.support.own_graphs import NO_REDIS, settings_for, simulated_settings
 
 # LangGraph leaves the ``@task``s and streams of failed code to the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* was never awaited")
@@ -22,19 +19,6 @@ QUICK_PARTS = 4
 
 _MISNUMBERED = "resumed, retried and resumed again"
 """The one needless rollback that is known. ``agents/calls/children.py`` says why it remains."""
-
-
-@pytest.fixture(scope="module")
-def simulated(tmp_path_factory: pytest.TempPathFactory) -> Generator[Countermand]:
-    with Countermand(name="programs", settings=simulated_settings(tmp_path_factory.mktemp("state"))) as sagas:
-        yield sagas
-
-
-@pytest.fixture(scope="module")
-def real(temporal_local: Client, tmp_path_factory: pytest.TempPathFactory) -> Generator[Countermand]:
-    settings = settings_for(temporal_local, tmp_path_factory.mktemp("state"))
-    with Countermand(name="programs", settings=settings.model_copy(update={"redis_url": NO_REDIS})) as sagas:
-        yield sagas
 
 
 def checked(seed: int, sagas: Countermand, *, is_served: bool = False) -> Verdict:

@@ -1,0 +1,151 @@
+"""The smallest case of each fault that a generator has found. Unlike a seed, a case outlasts changes of the grammar."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from countermand import Countermand
+from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
+from tests.integration.programs.judge import Outcome, Verdict, judge
+from tests.integration.programs.shrink import shrink
+
+
+def maker_of(kind: Kind) -> Callable[..., Part]:
+    def make(part_id: int, *given: Part | Option) -> Part:
+        body = tuple(each for each in given if isinstance(each, Part))
+        return Part(kind, part_id, body, frozenset(each for each in given if isinstance(each, Option)))
+
+    return make
+
+
+graph = maker_of(Kind.GRAPH)
+node = maker_of(Kind.NODE)
+entrypoint = maker_of(Kind.ENTRYPOINT)
+task = maker_of(Kind.TASK)
+gather = maker_of(Kind.GATHER)
+fallback = maker_of(Kind.FALLBACK)
+ask = maker_of(Kind.ASK)
+agent = maker_of(Kind.AGENT)
+turn = maker_of(Kind.TURN)
+delegate = maker_of(Kind.DELEGATE)
+
+
+def call(part_id: int, tool: Tool = "hold") -> Part:
+    return Part(Kind.CALL, part_id, tool=tool, item=f"item{part_id}")
+
+
+def twice(part_id: int, stage: Part) -> Part:
+    return Part(Kind.SEND, part_id, (stage,), frozenset({Option.IDENTICAL}), times=2)
+
+
+def error(site: str, visit: int = 1) -> tuple[Fault]:
+    return (Fault(Trouble.ERROR, site, visit),)
+
+
+ASYNC = User(is_async=True)
+
+COMMITTED = {
+    "a regenerated run asks its question again": Case(
+        graph(1, node(2, ask(3)), node(4, call(5))), User(sequel="replay")
+    ),
+    "a regenerated run stops at a breakpoint before its first task": Case(
+        graph(1, node(2, Option.BREAKPOINT, call(3))), User(sequel="replay")
+    ),
+    "a fork pauses in its first superstep": Case(
+        entrypoint(1, graph(2, node(3, call(4), call(5, "mail")))), User(sequel="replay", on_fork="undo")
+    ),
+    "a retried node asks between two subgraphs": Case(
+        graph(1, node(2, Option.RETRY, graph(3, node(4, call(5))), ask(6), graph(7, node(8, call(9))))),
+        faults=error("before 6"),
+    ),
+    "a retried node asks between two tasks": Case(
+        entrypoint(1, Option.RETRY, task(2, call(3)), ask(4), task(5, call(6))), faults=error("before 4")
+    ),
+    "a loop of the user's catches a subgraph's error before a question": Case(
+        graph(
+            1,
+            node(
+                2, graph(3, Option.OWN_LOOP, node(4, call(5)), node(6, call(7))), ask(8), graph(9, node(10, call(11)))
+            ),
+        ),
+        faults=error("after 7"),
+    ),
+    "a retried subagent needs an approval": Case(
+        graph(1, node(2, Option.RETRY, agent(3, turn(4, call(5)), turn(6, call(7, "pay"))))), faults=error("before 6")
+    ),
+    "a resumed node is retried": Case(entrypoint(1, Option.RETRY, task(2, call(3)), ask(4)), faults=error("after 4")),
+    "a retry pauses before it repeats a task's call": Case(
+        entrypoint(1, Option.RETRY, task(2, ask(3), call(4)), ask(5)), faults=error("before 5")
+    ),
+    "a task finishes after the tool around it has failed": Case(
+        agent(1, Option.RETRY, turn(2, delegate(3, gather(4, task(5, call(6), ask(7)), task(8, call(9)))))),
+        faults=error("before 6"),
+    ),
+    "a handler is resumed in a subgraph that is not the first": Case(
+        graph(1, node(2, fallback(3, call(4)), graph(5, node(6, Option.HANDLER, call(7, "mail"), call(8, "pay"))))),
+        faults=error("after 7"),
+    ),
+    "a served graph's handler asks": Case(
+        graph(1, node(2, Option.HANDLER, ask(3), call(4))), User(is_served=True), error("before 3")
+    ),
+    "LangGraph rejects a resume": Case(graph(1, node(2, call(3), ask(4))), User(at_pause="rejected input")),
+    "a call answers after its node's timeout": Case(
+        graph(1, node(2, Option.RETRY, Option.TIMEOUT, call(3))), ASYNC, (Fault(Trouble.STALL, PROVIDER),)
+    ),
+    "a retry pauses while the call of a node that has timed out still runs": Case(
+        graph(1, node(2, Option.RETRY, Option.TIMEOUT, task(3, ask(4)), call(5))),
+        ASYNC,
+        (Fault(Trouble.STALL, PROVIDER),),
+    ),
+    "a process crashes after a paused task has finished": Case(
+        entrypoint(1, call(2), task(3, ask(4))), faults=(Fault(Trouble.CRASH, "after 3"),)
+    ),
+    "a paused task is in the cache": Case(
+        graph(1, twice(2, node(3, task(4, Option.CACHE, ask(5)), call(6)))), User(answers="one")
+    ),
+    "a finished subgraph starts again under a new name": Case(
+        graph(1, node(2, graph(3, node(4, call(5))), ask(6))), User(durability="exit", at_pause="release", choice=1)
+    ),
+    **{
+        f"an e-mail is parallel to a call that needs an approval, {number}": Case(
+            entrypoint(1, gather(2, task(3, call(4, "mail")), task(5, call(6, "pay")))), ASYNC
+        )
+        for number in range(4)
+    },
+}
+
+COMPENSATED = {
+    "a release renames the node before which a subgraph has stopped": Case(
+        graph(1, node(2, graph(3, node(4, Option.BREAKPOINT, call(5)))), node(6, call(7))),
+        User(at_pause="release", choice=1),
+    ),
+    **{
+        f"a call runs when {name} cancels": Case(graph(1, node(2, call(3))), user, (Fault(Trouble.CANCEL, PROVIDER),))
+        for name, user in {"asyncio": ASYNC, "anyio": replace(ASYNC, cancels_by="anyio")}.items()
+    },
+}
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("name", [*COMMITTED, *COMPENSATED])
+def test_a_repaired_case_ends_as_it_should(simulated: Countermand, name: str) -> None:
+    case = (COMMITTED | COMPENSATED)[name]
+
+    verdict = judge(case, simulated)
+
+    assert verdict.outcome is (Outcome.COMMITTED if name in COMMITTED else Outcome.COMPENSATED), f"{case}\n\n{verdict}"
+
+
+def test_a_case_is_shrunk_to_what_makes_it_fail() -> None:
+    def fails_with_a_mail_in_a_task(case: Case) -> Verdict:
+        places = case.program.walk()
+        fails = any(part.tool == "mail" and above[-1].kind is Kind.TASK for part, above in places)
+        return Verdict(Outcome.FALSE_REPORT if fails else Outcome.COMMITTED)
+
+    program = graph(1, node(2, call(3)), twice(4, node(5, Option.RETRY, ask(6), task(7, call(8), call(9, "mail")))))
+    case = Case(program, User(is_async=True, has_key=True), error("before 3"))
+
+    smallest, _ = shrink(case, Verdict(Outcome.FALSE_REPORT), fails_with_a_mail_in_a_task)
+
+    assert str(smallest) == "1: graph\n    5: node\n        7: task\n            9: mail('item9')\nuser: plain"
