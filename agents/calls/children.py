@@ -185,7 +185,7 @@ class Children:
         self._memo.leave_children(position, lambda child: child.kind == first.kind and child.place >= first.place)
 
     def _may_continue(self, child: Child) -> bool:
-        """Whether a resumed task comes to a child, unless one of its earlier children fails."""
+        """Whether a resumed task reaches a child, unless one of its earlier children fails."""
         first_misnumbered = self._memo.misnumbered.get(self._task_id, SERIES_LENGTH)
         return child.number < (first_misnumbered if child.kind == "task" else SERIES_LENGTH)
 

@@ -315,7 +315,7 @@ class CallMemo:
     def task_started(self, position: Position) -> None:
         """Record that a task starts. If it has run before, release its own calls and those of later supersteps.
 
-        Its ``@task``s and subgraphs may continue, so ``Children`` says what becomes of their calls.
+        Its ``@task``s and subgraphs may continue, so ``Children`` decides about their calls.
         """
         with self._lock:
             self._failed_tasks.discard(position)
@@ -346,7 +346,7 @@ class CallMemo:
             self._runs.returned = [(parent, graph) for parent, graph in self._runs.returned if parent != position]
 
     def graph_returned(self, parent: Position, graph: str) -> None:
-        """Record that a subgraph has reached its end, while its parent goes on."""
+        """Record that a subgraph has reached its end, while its parent continues."""
         with self._lock:
             if self._within(parent, graph):
                 self._runs.returned.append((parent, graph))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.changed_tree import copy_with, run_in
-from tests.support.mutations import ALL, IMPATIENT, SAMPLE, Mutation
+from tests.support.mutations import AGENTS, ALL, IMPATIENT, SAMPLE, Mutation
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -36,3 +36,14 @@ def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) 
 
     assert f"FAILED {mutation.test}" in ran.stdout, ran.stdout + ran.stderr
     assert mutation.symptom in ran.stdout
+
+
+@pytest.mark.parametrize("name", AGENTS)
+def test_a_seed_of_the_gate_finds_a_mutation_of_agents(name: str, tmp_path: Path) -> None:
+    """The gate itself shows that the seed passes without the mutation."""
+    seed, change = AGENTS[name]
+    copy_with([change], tmp_path)
+
+    ran = run_in(tmp_path, "tests.integration.programs", "run", str(seed), str(seed + 1), "--keep", "seeds.jsonl")
+
+    assert ran.stdout.startswith(f"{seed}: "), ran.stdout + ran.stderr

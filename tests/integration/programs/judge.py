@@ -1,4 +1,4 @@
-"""Runs a case, and compares what its user is told with the provider's ledger."""
+"""Runs a case, and compares what its user learns with the provider's ledger."""
 
 import asyncio
 import time
@@ -35,7 +35,7 @@ class Outcome(StrEnum):
     NEEDS_ATTENTION = "needs attention"
     """Something remains, and the report says what."""
     LANGGRAPH_FAILS = "LangGraph fails by itself"
-    """It raises an error of its own, or asks for ever, with and without Countermand. The report is true."""
+    """It raises an error of its own, or asks forever, with and without Countermand. The report is true."""
     NEEDLESS_ROLLBACK = "needless rollback"
     """The report is true, but the program had absorbed all its faults."""
     FALSE_REPORT = "false report"
@@ -257,7 +257,7 @@ class _Trial:
             raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} remain, and are reported")
 
     def _check_cause(self, ending: Ending, report: SagaReport | None) -> None:
-        """A run is rolled back only because of a fault that its program has not absorbed, and its thread is told."""
+        """A run is rolled back only because of a fault that its program has not absorbed, and its thread learns of it."""
         error = ending.error
         while isinstance(error, CountermandError) and isinstance(error.__cause__, Exception):
             error = error.__cause__

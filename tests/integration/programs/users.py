@@ -8,15 +8,17 @@ import threading
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import takewhile
 from typing import Any
 
 import anyio
 from langgraph.cache.memory import InMemoryCache
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START
 from langgraph.types import Command, Interrupt
@@ -45,7 +47,7 @@ _NAME_THE_QUESTION = ("you must specify the interrupt id", "name the one that th
 """How LangGraph and Countermand reject an answer without an id."""
 
 _LOOK_EVERY = 0.005
-"""Seconds between two looks at a run that goes on in another thread."""
+"""Seconds between two looks at a run that continues in another thread."""
 
 
 class Killed(RuntimeError):
@@ -53,7 +55,7 @@ class Killed(RuntimeError):
 
 
 class Hang(Exception):
-    """A request does not end, or asks for ever."""
+    """A request does not end, or asks forever."""
 
 
 @dataclass(frozen=True)
@@ -183,11 +185,14 @@ class _OwnProcess(_Process):
             self._thread.join(4 * _LOOK_EVERY)
         return self._outcome
 
-    def bury(self) -> tuple[Any, BaseException | None]:
+    def bury(self, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
         """End a run that has crashed, and return its outcome."""
         self._buried.set()
         if self.surviving_writes is not None:
             self._thread.join(_HANGS_AFTER)
+            if self._outcome[1] is None:
+                # Another task's question has hidden the error.
+                self._run(None, config)
         return self._outcome
 
     @override
@@ -204,7 +209,7 @@ class _OwnProcess(_Process):
     async def _crash(self, fault: Fault) -> None:
         assert isinstance(self.saver, _LoggingSaver)
         log = [*self.saver.log]
-        # Only the outermost graph goes on without waiting for its writes.
+        # Only the outermost graph continues without waiting for its writes.
         unsure = [write for write in log[self._durable :] if _is_outermost(write)]
         lost = {id(write) for write in unsure[::-1][: fault.lost_writes]}
         self.surviving_writes = [write for write in log if id(write) not in lost]
@@ -241,9 +246,14 @@ class InProcessUser:
         self._case = case
         self._world = world
         self._sagas = sagas
-        self._thread = {"configurable": {"thread_id": uuid.uuid4().hex}, "recursion_limit": 200, "max_concurrency": 64}
+        self._thread: dict[str, Any] = {
+            "configurable": {"thread_id": uuid.uuid4().hex},
+            "recursion_limit": 200,
+            "max_concurrency": 64,
+        }
         self._at_pause = case.user.at_pause
         self._renamed: int | None = None
+        self._last_request = Request(None)
         self._before_request: str | None = None
         self._last_questions: Sequence[Interrupt] = ()
         self._processes: list[_OwnProcess] = []
@@ -256,12 +266,13 @@ class InProcessUser:
     @property
     def can_continue(self) -> bool:
         """Whether the thread has a checkpoint of the last request, from which its run could go on."""
-        return self._newest_checkpoint() != self._before_request
+        last = self._last_request
+        since = takewhile(lambda saved: saved.checkpoint["id"] != self._before_request, self._saved())
+        return any(last.message is None or saved.metadata.get("source") not in {"fork", "update"} for saved in since)
 
     def checkpoints(self) -> list[str]:
         """The ids of the thread's checkpoints, the oldest first."""
-        history = self._process.graph.get_state_history(self._thread)
-        return [state.config["configurable"]["checkpoint_id"] for state in history][::-1]
+        return [saved.checkpoint["id"] for saved in self._saved()][::-1]
 
     def send(self, request: Request) -> Ending:
         """Send a request, and see it to its end."""
@@ -271,7 +282,8 @@ class InProcessUser:
         }
         given: object = None if request.message is None else {"messages": [request.message]}
         if request.message is not None or request.checkpoint is not None:
-            self._before_request = self._newest_checkpoint()
+            self._last_request = request
+            self._before_request = next((saved.checkpoint["id"] for saved in self._saved()), None)
         for _ in range(_MOST_RESUMES + (2 + len(self._case.faults)) * self._case.program.most_pauses):
             self._world.trace.append(
                 f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
@@ -283,7 +295,7 @@ class InProcessUser:
                 self._start_process(self._new_saver(writes))
                 if not self.can_continue:
                     # The thread has nothing of the request.
-                    return self._ending(*dead.bury(), has_thread=False)
+                    return self._ending(*dead.bury(self._thread), has_thread=False)
                 given = None
             elif error is None and (questions := self._questions(result)) is not None:
                 given = self._resumption(questions)
@@ -292,12 +304,12 @@ class InProcessUser:
                 given = Command(resume={question.id: _answer_to(question.value) for question in self._last_questions})
             else:
                 return self._ending(result, error, has_thread=self._process.saver is not None)
-        return Ending(Hang("the run asks for ever"))
+        return Ending(Hang("the run asks forever"))
 
     def close(self) -> None:
         """End the runs of the processes that have crashed."""
         for process in self._processes:
-            process.bury()
+            process.bury(self._thread)
 
     def _new_saver(self, writes: Sequence[tuple[Any, ...]]) -> InMemorySaver | None:
         if self._case.user.durability is None:
@@ -316,10 +328,10 @@ class InProcessUser:
             process.graph = _wrapped(self._sagas, process.graph, self._case)
         self._processes.append(process)
 
-    def _newest_checkpoint(self) -> str | None:
-        saver = self._process.saver
-        saved = saver.get_tuple(self._thread) if saver else None  # pyright: ignore[reportArgumentType] - it is a config
-        return saved.checkpoint["id"] if saved else None
+    def _saved(self) -> Iterable[CheckpointTuple]:
+        """The checkpoints of the outermost graph, the newest first."""
+        outermost: Any = {"configurable": self._thread["configurable"] | {"checkpoint_ns": ""}}
+        return self._process.saver.list(outermost) if self._process.saver else ()
 
     def _questions(self, result: Any) -> Sequence[Interrupt] | None:
         """The questions of a paused run, which has none at a breakpoint; None if the run has ended."""
