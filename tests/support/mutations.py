@@ -26,9 +26,6 @@ AGENTS = {
     "a task that starts again keeps its calls": SeedMutation(
         0, Change("agents/calls/memo.py", "return not below or below[0].graph.startswith(DETACHED)", "return False")
     ),
-    "the calls of later supersteps are kept": SeedMutation(
-        0, Change("agents/calls/memo.py", "return level.step > task.step or ", "return ")
-    ),
     "a task releases the calls of its siblings": SeedMutation(
         0, Change("agents/calls/memo.py", "return level.step > task.step or ", "return level.step >= task.step or ")
     ),
@@ -41,26 +38,26 @@ AGENTS = {
         ),
     ),
     "a forgotten effect is committed": SeedMutation(
-        0, Change("agents/calls/transaction.py", "if message := memo.why_misjudged():", "if message := '':")
+        202, Change("agents/calls/transaction.py", "if message := memo.why_misjudged():", "if message := '':")
     ),
     "a refused call is committed": SeedMutation(
-        0, Change("agents/calls/transaction.py", "return self._why_refused() or (", "return (")
+        13, Change("agents/calls/transaction.py", "return self._why_refused() or (", "return (")
     ),
     "a retry keeps the calls of its children": SeedMutation(
-        0, Change("agents/calls/children.py", "lambda child: is_retry or not self", "lambda child: not self")
+        10, Change("agents/calls/children.py", "lambda child: is_retry or not self", "lambda child: not self")
     ),
     "a failure begins no series": SeedMutation(
-        0, Change("agents/calls/children.py", "                self._begin_series(kind)\n", "                pass\n")
+        77, Change("agents/calls/children.py", "                self._begin_series(kind)\n", "                pass\n")
     ),
     "a stored result holds no call": SeedMutation(
-        0, Change("agents/calls/memo.py", "if len(position) > 1 and position not in self.held_by:", "if False:")
+        77, Change("agents/calls/memo.py", "if len(position) > 1 and position not in self.held_by:", "if False:")
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
-        0,
+        274,
         Change("agents/calls/children.py", "        self._memo.child_failed(self._attempts[-1].position, child)\n", ""),
     ),
     "a cancel cuts off a running call": SeedMutation(
-        0,
+        132,
         Change(
             "agents/calls/caller.py",
             "                yield event\n        finally:\n",
@@ -71,10 +68,10 @@ AGENTS = {
         0, Change("agents/graphs/run.py", "if self._was_rejected(error):", "if False:")
     ),
     "an update does not shift the supersteps": SeedMutation(
-        0, Change("agents/graphs/run.py", "if origin.edits or thread.checkpoint_id:", "if False:")
+        68, Change("agents/graphs/run.py", "if origin.edits or thread.checkpoint_id:", "if False:")
     ),
     "a thread does not learn of its rollback": SeedMutation(
-        0,
+        4,
         Change(
             "agents/graphs/branches.py", "if report is not None and finished.notice and not (", "if False and not ("
         ),

@@ -257,7 +257,7 @@ class _Trial:
             raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} remain, and are reported")
 
     def _check_cause(self, ending: Ending, report: SagaReport | None) -> None:
-        """A run is rolled back only because of a fault that its program has not absorbed, and its thread learns of it."""
+        """A run is rolled back only for a fault that its program has not absorbed, and its thread learns of it."""
         error = ending.error
         while isinstance(error, CountermandError) and isinstance(error.__cause__, Exception):
             error = error.__cause__
