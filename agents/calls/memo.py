@@ -321,10 +321,9 @@ class CallMemo:
             self._failed_tasks.discard(position)
             for entry in self.entries:
                 entry.release(lambda made_at: _is_replaced(made_at, by=position))
-                if _is_handled(entry.position, by=position):
-                    # Its refusals stand, since the handler need not try them again.
-                    entry.abandon()
-                entry.drop_holders(lambda holder: _is_handled(holder, by=position))
+                # The refusals of a node stand, since its handler need not try them again.
+                if _is_handled(entry.position, by=position) and (entry.done or entry.running):
+                    entry.released = True
 
     def task_failed(self, position: Position) -> None:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
@@ -338,7 +337,10 @@ class CallMemo:
 
         def is_dead(holder: Position) -> bool:
             child = child_of(position, holder)
-            return child is not None and child not in live
+            if child is not None:
+                return child not in live
+            # Until an error handler has returned, a resumed run may go back to its node.
+            return _is_handled(holder, by=position)
 
         with self._lock:
             for entry in self.entries:

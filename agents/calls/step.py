@@ -29,7 +29,7 @@ from countermand.agents.calls.caller import Caller, CallerLeft, Job
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
 from countermand.agents.calls.notices import describe_call
-from countermand.agents.calls.positions import Position
+from countermand.agents.calls.positions import CALLED, Position
 from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction, logger
@@ -150,7 +150,8 @@ class StepCall:
         )
         self._is_repeat = bool(entry.shown)
         self._made = entry.made
-        if self._by_model and len(task.position) > 1:
+        is_in_subgraph = len(task.position) > 1 and task.position[-1].graph != CALLED
+        if self._by_model and is_in_subgraph:
             entry.job = task.job()
         entry.add_id(call_id)
         entry.excused = excused

@@ -86,6 +86,15 @@ COMMITTED = {
         graph(1, node(2, fallback(3, call(4)), graph(5, node(6, Option.HANDLER, call(7, "mail"), call(8, "pay"))))),
         faults=error("after 7"),
     ),
+    "a node runs again in place of its paused handler": Case(
+        graph(
+            1, graph(2, node(3, Option.HANDLER, graph(4, node(5, call(6))), agent(7, Option.REVIEW, turn(8, call(9)))))
+        ),
+        faults=error("after 9"),
+    ),
+    "two tasks of a delegate make the same call": Case(
+        agent(1, turn(2, call(3), delegate(4, task(5, ask(6), call(3)), task(7, call(3)))))
+    ),
     "a served graph's handler asks": Case(
         graph(1, node(2, Option.HANDLER, ask(3), call(4))), User(is_served=True), error("before 3")
     ),

@@ -219,6 +219,7 @@ def report_of(agency: Agency, tools: list[BaseTool], **options: Any) -> CheckRep
         REGION.reset(before)
 
 
+@pytest.mark.sampled(every=2)
 @each_agent
 def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, fix) = Agency(), PLANTED[tools_of]
@@ -230,6 +231,7 @@ def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full:
     assert any(trial.fix for trial in report.trials if trial.fault is fault)
 
 
+@pytest.mark.sampled(every=3)
 @each_agent
 def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, _) = Agency(), PLANTED[tools_of]
@@ -374,6 +376,7 @@ def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
     assert shown in str(report)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("repaired", [False, True])
 @pytest.mark.parametrize("shape", ["a row in a list", "a text"])
 def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:

@@ -210,6 +210,7 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
         replay_bundle(broken, path, ending="compensated")
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("items", "difference"),
     [

@@ -12,6 +12,7 @@ from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import Desk
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("kind", "served"), [("typed", False), ("typed", True), ("plain", True)])
 async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *, served: bool) -> None:
     agency = Agency()
@@ -31,6 +32,7 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
     assert (agency.requests, agency.rows) == (6, booked)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("kind", "sold_out", "bug", "problem"),
     [

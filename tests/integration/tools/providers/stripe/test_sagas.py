@@ -16,16 +16,6 @@ HOLD = PlannedStep(
 CAPTURE = PlannedStep(tool="capture_card_payment", results={"payment_id": (1, "payment_id")})
 
 
-async def test_a_payment_is_undone_wherever_its_saga_fails(
-    world: WorldUnderTest, real_tools: Toolset, full: bool
-) -> None:
-    faults = [*Fault] if full else [Fault.LOST_ANSWER, Fault.FAILING_UNDO]
-
-    report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
-
-    assert len(report.trials) == (14 if full else 5)
-
-
 async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: DemoEnv, real_tools: Toolset) -> None:
     async with served(isolated_env.client, isolated_env.world, real_tools) as env:
         kept, stray = await env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
@@ -36,3 +26,13 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
     assert [
         (finding.kind, finding.id, finding.amount) for finding in findings if finding.tool.endswith("_card_payment")
     ] == [(FindingKind.ORPHAN, held.payment_id, 18_500)]
+
+
+async def test_a_payment_is_undone_wherever_its_saga_fails(
+    world: WorldUnderTest, real_tools: Toolset, full: bool
+) -> None:
+    faults = [*Fault] if full else [Fault.LOST_ANSWER, Fault.FAILING_UNDO]
+
+    report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
+
+    assert len(report.trials) == (14 if full else 5)
