@@ -16,7 +16,6 @@ also knows which stored results *hold* a call::
                  subgraph 0 returns its result     claimed by subgraph 0, without a call
 """
 
-import json
 import threading
 import uuid
 from collections.abc import Callable, Collection, Generator
@@ -25,13 +24,12 @@ from datetime import UTC, datetime
 from math import inf
 from typing import Self, cast
 
-from pydantic import BaseModel, Field, JsonValue
+from pydantic import BaseModel, JsonValue
 
-from countermand.agents.calls.approvals import Answer, Question
+from countermand.agents.calls.entries import Entry, fingerprint_of, follows, without_alternative
 from countermand.agents.calls.positions import (
     CALLED,
     DETACHED,
-    HANDLER,
     Child,
     Position,
     are_parallel,
@@ -44,123 +42,10 @@ from countermand.agents.calls.positions import (
 from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
-from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import JsonObject, Text
+from countermand.saga.model.types import JsonObject
 
 _UNFINISHED = "unfinished"
 """The key of the note with the stopped agents and the waiting tasks."""
-
-
-class Entry(BaseModel):
-    """One call in the memo.
-
-    Attributes:
-        args: The digest of its arguments; empty if they were invalid.
-        held_by: The tasks within a ``@task`` or a subgraph that have made it, and whose results may be used again.
-        job: The digest of the human messages of the subagent whose model has asked for it.
-        made: When it was last made, by the clock that dates the run's checkpoints.
-        call_ids: The ids that models have given to it and its repeats. They only connect it with their messages.
-        shown: The call with its arguments, for a model or a person.
-        values: A digest of each argument.
-        state: A digest of each field of the graph's state that its tool has got.
-        may_differ: The arguments in which it may differ from a refused call that it replaces.
-        after: The refused calls of its tool to which it can be a reaction.
-        skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
-        interrupts: How many answers the tool's own code has used.
-        pivots: It is irreversible, and not queued.
-        done: It has a result, or may have its effect at any time.
-        superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
-        excused: Its refusal is left to the agent or block that made it.
-        committed_in: The earlier saga that has committed it, if the run is replayed.
-        question: Its last request for approval.
-        answers: The answers to its requests. An edit may be followed by another request.
-    """
-
-    identity: str
-    position: Position
-    tool: str
-    args: str
-    made: datetime
-    held_by: tuple[Position, ...] = ()
-    job: str = ""
-    call_ids: tuple[str, ...] = ()
-    shown: str = ""
-    values: dict[str, str] = {}
-    state: dict[str, str] = {}
-    may_differ: frozenset[str] = frozenset()
-    after: tuple[str, ...] = ()
-    skips: tuple[str, ...] = ()
-    interrupts: int = 0
-    pivots: bool = False
-    done: bool = False
-    has_result: bool = False
-    released: bool = False
-    superseded: bool = False
-    excused: bool = False
-    committed_in: str = ""
-    question: Question | None = None
-    answers: tuple[Answer, ...] = ()
-    running: bool = Field(default=False, exclude=True)
-    refusal: Text = ""
-
-    @property
-    def is_refused(self) -> bool:
-        """Whether it has ended without an effect, and was not tried again."""
-        return not (self.done or self.running or self.superseded or self.released)
-
-    def differences(self, other: "Entry") -> set[str]:
-        """The arguments in which two calls differ."""
-        return {name for name, _ in self.values.items() ^ other.values.items()}
-
-    def check_state(self, state: dict[str, str]) -> None:
-        """Note the digests of the state that the call reads. A field that no checkpoint keeps may be missing.
-
-        Raises:
-            CountermandError: The call has a result or a request for approval, and that was for another state.
-        """
-        changed = sorted(name for name, value in state.items() if self.state.get(name) != value)
-        if changed and (self.done or self.question):
-            raise CountermandError(
-                f"{self.tool} was called before with the same arguments, but {changed[0]!r} in the graph's state has "
-                "changed since: pass that value as an argument, or send new input"
-            )
-        self.state = self.state | state
-
-    def take(self, answer: Answer) -> None:
-        """Keep an answer, if it is the first to the question that this call has asked last."""
-        is_repeated = any(earlier.question == answer.question for earlier in self.answers)
-        if answer.question == self.question and not is_repeated:
-            self.answers = (*self.answers, answer)
-
-    def abandon(self) -> None:
-        """Release the call, because the code that made it has failed."""
-        self.released |= self.done or self.running
-        self.drop_holders(lambda holder: holder == self.position)
-
-    def add_id(self, call_id: str | None) -> None:
-        """Keep the id that a model has given to the call, if one has."""
-        if call_id is not None and call_id not in self.call_ids:
-            self.call_ids = (*self.call_ids, call_id)
-
-    def claim(self, position: Position) -> None:
-        """Record that the task at a position makes the call now, or has a stored result which includes it."""
-        if without_numbers(position) != without_numbers(self.position):
-            # The answers that the call has used are those of another task.
-            self.interrupts = 0
-        self.position = position
-        self.released = False
-        if len(position) > 1 and position not in self.held_by:
-            self.held_by = (*self.held_by, position)
-
-    def release(self, is_lost: Callable[[Position], bool]) -> None:
-        """Release the call if the result of its task is lost for good, as ``is_lost`` says of a position."""
-        if is_lost(self.position):
-            self.released = True
-        self.drop_holders(is_lost)
-
-    def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:
-        """Forget the holders whose results will not be used again."""
-        self.held_by = tuple(holder for holder in self.held_by if not is_lost(holder))
 
 
 class Decision(BaseModel):
@@ -468,7 +353,7 @@ class CallMemo:
                 middleware's retry, and gets the same entry.
         """
         with self._lock:
-            fingerprint = _fingerprint(args)
+            fingerprint = fingerprint_of(args)
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
             repeated = [
                 entry
@@ -500,7 +385,7 @@ class CallMemo:
                 return
             # A hand-written tool node passes on no ids.
             if without_id := [entry for entry in made if not entry.call_ids]:
-                min(without_id, key=lambda entry: entry.args != _fingerprint(args)).add_id(call_id)
+                min(without_id, key=lambda entry: entry.args != fingerprint_of(args)).add_id(call_id)
             else:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.add_id(call_id)
@@ -526,7 +411,7 @@ class CallMemo:
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result."""
-        return any(entry.done and (entry.tool, entry.args) == (tool, _fingerprint(args)) for entry in self.entries)
+        return any(entry.done and (entry.tool, entry.args) == (tool, fingerprint_of(args)) for entry in self.entries)
 
     def effects_within(self, parent: Position, graph: str) -> list[Entry]:
         """The effects of the graph with this name that the task at ``parent`` runs."""
@@ -540,7 +425,7 @@ class CallMemo:
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
         with self._lock:
-            return [entry for entry in _without_alternative(self.entries) if not entry.excused]
+            return [entry for entry in without_alternative(self.entries) if not entry.excused]
 
     def advice_on(self, refused: Entry) -> str:
         """Name the declaration with which a run could commit although this call is still refused."""
@@ -612,17 +497,17 @@ class CallMemo:
         return ""
 
     def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
-        fingerprint = _fingerprint(args)
+        fingerprint = fingerprint_of(args)
         # The same in two processes that resume the same checkpoint.
         identity = digest([repr(position), tool, fingerprint])[-24:]
         while any(entry.identity == identity for entry in self.entries):
             identity = digest(identity)[-24:]
-        values = {name: _fingerprint({name: value})[-8:] for name, value in (args or {}).items()}
+        values = {name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()}
         entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, made=datetime.now(UTC))
         entry.values, entry.running = values, True
         entry.claim(position)
         refused = (other for other in self.entries if other.is_refused and other.tool == tool)
-        tries = [other for other in refused if _follows(entry, other, by_model=by_model)]
+        tries = [other for other in refused if follows(entry, other, by_model=by_model)]
         # It is the second try of one call at most: with the same arguments, or else with invalid ones.
         if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
             max(first_tries, key=lambda other: other.args).superseded = True
@@ -689,43 +574,3 @@ def _are_in_other_children(one: Position, other: Position) -> bool:
     if apart is None or one[0] != other[0]:
         return False
     return apart[0].graph != apart[1].graph or apart[0].graph == CALLED
-
-
-def _without_alternative(entries: list[Entry]) -> list[Entry]:
-    """Return the refused calls that no later call has replaced.
-
-    Each refusal is matched with the most similar later call that succeeded or is running. One such call can replace
-    several refusals only if each of them followed the previous ones.
-    """
-    successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
-    replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
-    unmatched: list[Entry] = []
-
-    for refusal in (entry for entry in entries if entry.is_refused):
-        candidates = [
-            success
-            for success in successes
-            if refusal.identity in success.after
-            and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
-            # A call with invalid arguments is superseded by the next try. No call is an alternative to it.
-            and refusal.args
-            and refusal.differences(success) <= success.may_differ
-        ]
-        closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
-        (replaced[closest.identity] if closest else unmatched).append(refusal)
-    return unmatched
-
-
-def _fingerprint(args: JsonObject | None) -> str:
-    return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
-
-
-def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
-    """Return True if ``later`` ran after ``earlier``, not in parallel, and so can be a reaction to its outcome."""
-    for level, other in zip(later.position, earlier.position, strict=False):
-        if level.graph != other.graph:
-            # Another run, such as one of a batch, has not seen the refusal.
-            return later.args == earlier.args
-        if level != other:
-            return (level.step, level.path.startswith(HANDLER)) > (other.step, other.path.startswith(HANDLER))
-    return not (by_model and later.position)

@@ -50,7 +50,7 @@ AGENTS = {
         77, Change("agents/calls/children.py", "                self._begin_series(kind)\n", "                pass\n")
     ),
     "a stored result holds no call": SeedMutation(
-        77, Change("agents/calls/memo.py", "if len(position) > 1 and position not in self.held_by:", "if False:")
+        77, Change("agents/calls/entries.py", "if len(position) > 1 and position not in self.held_by:", "if False:")
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274,

@@ -1,5 +1,5 @@
 # LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false
+# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """The ``@task``s and subgraphs of code that runs again, where a program does not do the same each time.
 
 The generated programs always do, and cover the rest.

@@ -248,7 +248,7 @@ class Builder:
 
         return asynchronous if self._is_async else sync
 
-    def _policies(self, part: Part) -> dict[str, object]:
+    def _policies(self, part: Part) -> dict[str, Any]:
         cached = CachePolicy(key_func=lambda given: repr([part.id, given]))
         # Unlike a limit on the whole time, one on the time without progress is rarely reached on a busy machine.
         timeout = TimeoutPolicy(idle_timeout=NODE_TIMEOUT)

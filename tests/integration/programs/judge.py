@@ -133,6 +133,8 @@ class _Trial:
         self._kept: set[str] = set()
         self._open_message: str | None = None
         self._open_receipts: set[str] = set()
+        # The irreversible effects of a revoked run, which its replay may either use or repeat with an approval.
+        self._reusable: set[str] = set()
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -159,6 +161,7 @@ class _Trial:
         revokes = user.on_fork == "undo" and final != self._kept
         if revokes:
             self._kept = final
+            self._reusable = final
         message = FIRST_MESSAGE if user.sequel == "replay" else _SECOND_MESSAGE
         request = Request(None if user.sequel == "replay" else message, checkpoints[0])
         self._deliver(request, message, reuses=not revokes)
@@ -189,7 +192,8 @@ class _Trial:
         intended = intended_effects(self._case.program, message, claimed)
         if self._open_message is not None:
             intended += intended_effects(self._case.program, self._open_message, claimed)
-        wanted = intended | tally(self._kept) if reuses else intended + tally(self._kept)
+        reused = self._reusable & {*(ending.receipts or ())}
+        wanted = intended | tally(self._kept) if reuses else intended + tally(self._kept - reused)
         state = report.state if report else None
         is_cancelled = isinstance(ending.error, asyncio.CancelledError)
         if state is SagaState.OPEN and ending.error is None:
