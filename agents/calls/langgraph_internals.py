@@ -2,25 +2,27 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
+import inspect
 import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from importlib.metadata import version
 from itertools import count
 from typing import Any, TypeAlias, TypeGuard, TypeVar, cast
 from uuid import UUID
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
-from langgraph import errors
+from langgraph import errors, func
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.pregel import Pregel
+from langgraph.pregel._call import get_runnable_for_task
 from langgraph.runtime import Runtime
 from langgraph.types import CachePolicy, Command, Interrupt, Send, interrupt
 from langsmith import tracing_context
@@ -37,7 +39,7 @@ CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 
 _SCRATCHPAD, _RUNTIME = "__pregel_scratchpad", "__pregel_runtime"
-_READ = "__pregel_read"
+_READ, _CALL = "__pregel_read", "__pregel_call"
 _INTERRUPT, _RESUME, _SENDS = "__interrupt__", "__resume__", "__pregel_tasks"
 _NO_OUTPUT = {_INTERRUPT, "__error__", "__error_source_node__", _RESUME}
 """The channels of the writes that a task leaves although it has not finished."""
@@ -176,24 +178,42 @@ class Counters:
         task_id: The task's id.
     """
 
-    def __init__(self, task_id: str, scratchpad: Any) -> None:  # noqa: ANN401 - its class is private
+    def __init__(self, task_id: str, configurable: Mapping[str, Any]) -> None:
         self.task_id = task_id
+        # All attempts of the task share these objects, and no other task has them.
+        scratchpad = configurable[_SCRATCHPAD]
         self._counters = {"task": scratchpad.call_counter, "graph": scratchpad.subgraph_counter}
+        self._call = configurable[_CALL]
 
     @classmethod
     def of_running_task(cls) -> "Counters | None":
         """Those of the task whose code is running. A callback for the task's own start comes too early for this."""
         config = var_child_runnable_config.get() or {}
-        scratchpad = config.get("configurable", {}).get(_SCRATCHPAD)
+        configurable = config.get("configurable", {})
         task_id = (config.get("metadata") or {}).get("langgraph_checkpoint_ns")
-        return cls(task_id, scratchpad) if scratchpad and task_id else None
+        return cls(task_id, configurable) if task_id and {_SCRATCHPAD, _CALL} <= configurable.keys() else None
 
     def replace(self, kind: ChildKind, draw: Callable[[], int]) -> int:
         """Let ``draw`` give out the numbers of one kind from now on, and return how many LangGraph has given out."""
         counter = self._counters[kind]
-        own = counter._counter  # noqa: SLF001 - all attempts of the task share this object, and no other task has it
+        own = counter._counter  # noqa: SLF001
         counter._counter = draw  # noqa: SLF001
         return own() if own else 0
+
+    def review_tasks(self, review: Callable[[int, str, object], int]) -> None:
+        """Let ``review`` replace the number of each ``@task`` that is called from now on.
+
+        It gets the number, and the name and the input that the task's callbacks will get.
+        """
+        # A node with a timeout has a guard around the function that calls its tasks.
+        call = self._call if isinstance(self._call, partial) else inspect.getclosurevars(self._call).nonlocals["call"]
+        schedule = call.keywords["schedule_task"]
+
+        def schedule_reviewed(parent: object, number: int, called: Any) -> object:  # noqa: ANN401 - a private class
+            runnable: Any = get_runnable_for_task(called.func)
+            return schedule(parent, review(number, runnable.name, runnable.trace_inputs(called.input)), called)
+
+        call.keywords["schedule_task"] = schedule_reviewed
 
 
 def running_runnable() -> UUID | None:
@@ -262,6 +282,12 @@ def subgraph_number(task_id: str) -> int | None:
     return None if not before else int(before[-1]) if before[-1].isdigit() else 0
 
 
+def has_memory(task_id: str) -> bool:
+    """Whether a task belongs to a subgraph with ``checkpointer=True``, whose namespace has no id of a parent task."""
+    *before, _ = task_id.split("|")
+    return bool(before) and not any(":" in part for part in before)
+
+
 def namespace_of(task_id: str, number: int) -> str:
     """The namespace of the checkpoints of a task's subgraph."""
     return f"{task_id}|{number}" if number else task_id
@@ -315,6 +341,15 @@ def _trial_run() -> bool:
         seen.append((subgraph_number(metadata["langgraph_checkpoint_ns"]), is_called(metadata)))
         return state
 
+    def review(number: int, name: str, given: object) -> int:
+        seen.append((number, name, given))
+        return 5
+
+    @func.task
+    def called(word: str) -> str:
+        seen.append(path_of(ensure_config().get("metadata", {})))
+        return word
+
     def outer(state: MessagesState, config: RunnableConfig) -> None:
         with (answers := Answers()).for_attempt():
             interrupt(None)
@@ -322,7 +357,9 @@ def _trial_run() -> bool:
         seen.append(len(current_messages()))
         subgraph.invoke(state)
         if counters := Counters.of_running_task():
-            seen.append([counters.replace("task", count(5).__next__), counters.replace("graph", count(7).__next__)])
+            seen.append([counters.replace("task", count(4).__next__), counters.replace("graph", count(7).__next__)])
+            counters.review_tasks(review)
+        called("text").result()
         for given in ({"messages": ["again"]}, state):  # The last one is in the cache.
             subgraph.invoke(given)
 
@@ -336,4 +373,5 @@ def _trial_run() -> bool:
         paused = graph.checkpointer.get_tuple(config)
         graph.invoke(Command(resume=True), config)
     shows_pause = len(pending_interrupts(paused)) == 1 and missing_nodes(subgraph, paused) == ["outer"]
-    return shows_pause and seen == [([0], True), 1, (0, False), [0, 1], (7, False)]
+    of_task = [(4, "called", {"word": "text"}), "called[5]"]
+    return shows_pause and seen == [([0], True), 1, (0, False), [0, 1], *of_task, (7, False)]

@@ -32,6 +32,7 @@ from countermand.agents.calls.positions import (
     DETACHED,
     Child,
     Position,
+    Request,
     are_parallel,
     child_of,
     first_difference,
@@ -63,6 +64,7 @@ class _Runs(BaseModel):
     finishes: str = ""
     replays: bool = False
     misnumbered: dict[str, int] = {}
+    requests: dict[str, Request] = {}
     returned: list[tuple[Position, str]] = []
 
 
@@ -115,9 +117,15 @@ class CallMemo:
         return self._runs.misnumbered
 
     @property
+    def requests(self) -> dict[str, Request]:
+        """What the children were asked that have followed a failure, by their parent and their number."""
+        return self._runs.requests
+
+    @property
     def is_empty(self) -> bool:
         """Whether a run that resumes this one could do without it."""
-        return not (self.entries or self.unfinished.stops or self.unfinished.waits_in_subgraph or self.misnumbered)
+        knows_of_children = self.unfinished.waits_in_subgraph or self.misnumbered or self.requests
+        return not (self.entries or self.unfinished.stops or knows_of_children)
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.

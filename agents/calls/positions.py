@@ -33,13 +33,21 @@ class Child(NamedTuple):
 
     @property
     def series(self) -> int:
-        """The series of its number; 0 unless something in its parent has failed before it."""
+        """The series of its number; 0 unless its parent has repeated a child before it."""
         return self.number // SERIES_LENGTH
 
     @property
     def place(self) -> int:
         """How many children of its kind the same attempt of its parent has run before it."""
         return self.number % SERIES_LENGTH
+
+
+class Request(NamedTuple):
+    """What a child is asked: its name, the digest of its input, and that of the failures ``after`` which it has run."""
+
+    name: str
+    input: str
+    after: int = 0
 
 
 class Level(NamedTuple):

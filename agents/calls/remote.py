@@ -63,10 +63,13 @@ _APPROVAL_POLL = 0.5
 _ASK_WITHIN = timedelta(seconds=5)
 
 
-def fast_digest(value: object) -> str:
-    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster."""
+def fast_digest(value: object, default: Callable[[object], object] = str) -> str:
+    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster.
+
+    ``default`` converts the parts that are not JSON.
+    """
     try:
-        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=str)
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=default)
     except (TypeError, ValueError, RecursionError) as error:
         text = type(error).__name__
     return "sha256:" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()

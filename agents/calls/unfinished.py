@@ -21,6 +21,7 @@ from pydantic import JsonValue
 
 from countermand.agents.calls.positions import (
     CALLED,
+    HANDLER,
     Child,
     Position,
     are_parallel,
@@ -188,8 +189,8 @@ class Unfinished:
         """Record that a task runs. If it has paused the run, it no longer waits."""
         with self._lock:
             self._waiting.pop(_without_steps(position), None)
-            # Only its node is known of a task that a breakpoint has kept from starting.
-            node = position[-1]._replace(path=position[-1].node)
+            # Only its node is known of a task that a breakpoint has stopped. Its error handler may go on in its place.
+            node = position[-1]._replace(path=position[-1].node.removeprefix(HANDLER))
             self._waiting.pop(_without_steps((*position[:-1], node)), None)
 
     def dismiss_waiting(self, run: str) -> None:

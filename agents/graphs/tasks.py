@@ -12,10 +12,11 @@ from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from typing_extensions import override
 
-from countermand.agents.calls.children import Children
+from countermand.agents.calls.children import Children, Start, last_start
 from countermand.agents.calls.langgraph_internals import (
     Counters,
     current_messages,
+    has_memory,
     interrupts,
     is_breakpoint,
     is_called,
@@ -128,6 +129,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._graphs[run_id], self._within[run_id] = self.root, None
             return
         metadata, outer = metadata or {}, self._within.get(parent_run_id)
+        last_start.set(Start(kwargs.get("name") or "", inputs))
         task_id: str = metadata.get(TASK, "")
         # The runnables within a task have its metadata, too.
         if task_id and parent_run_id in self._within and (outer is None or outer.id != task_id):
@@ -337,8 +339,9 @@ class TaskWatcher(GraphCallbackHandler):
             position, resumable_id, _only_call(inputs), graph.messages, outer and outer.task
         )
         if outer and is_called(metadata):
-            outer.children.task_started(cast("Child", position[-1].child), task)
-        children = earlier.children if earlier else Children(task_id, self._transaction)
+            outer.children.task_started(cast("Child", position[-1].child), task, Start(node, inputs))
+        is_continued = self.endings.continues
+        children = earlier.children if earlier else Children(task_id, self._transaction, may_be_resumed=is_continued)
         children.begin_attempt(task)
         self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, children)
         return self._executions[task_id]
@@ -359,6 +362,7 @@ class TaskWatcher(GraphCallbackHandler):
         else:
             # LangGraph leaves the number out of the id of an error handler that it resumes.
             name = str(number or outer.children.number_of_running_subgraph())
+        outer.children.subgraph_started(outer.children.number_of_running_subgraph(), has_memory=has_memory(task_id))
         position = outer.task.position
         resumable = outer.graph.resumable and number is not None
         graph = self._graphs[run_id] = GraphRun(position, name, self._path_to(run_id), resumable)
@@ -381,6 +385,8 @@ class TaskWatcher(GraphCallbackHandler):
             self._memo.running_graphs.discard((graph.parent, graph.name))
             if is_failure(error) and not graph.name.startswith(DETACHED):
                 outer.children.set_failed(Child("graph", int(graph.name)))
+            if isinstance(error, GraphInterrupt) and not graph.name.startswith(DETACHED):
+                outer.children.set_paused(Child("graph", int(graph.name)))
             if error is None:
                 self._memo.graph_returned(graph.parent, graph.name)
             # The interrupt of a graph with its own thread does not pause the graph around it.
@@ -408,6 +414,8 @@ class TaskWatcher(GraphCallbackHandler):
     def _note_pause(self, execution: _Execution, interrupt: GraphInterrupt) -> None:
         """Note that a task has to run again before the saga can commit."""
         position = execution.task.position
+        if position[-1].graph == CALLED and (caller := self._within[self._parents[execution.run_id]]):
+            caller.children.set_paused(cast("Child", position[-1].child))
         # A handler need not run again: its node may succeed when the run is resumed.
         is_handler = any(level.path.startswith(HANDLER) for level in position)
         if is_handler or execution.task.is_left_over or not execution.graph.resumable:

@@ -47,7 +47,7 @@ AGENTS = {
         10, Change("agents/calls/children.py", "lambda child: is_retry or not self", "lambda child: not self")
     ),
     "a failure begins no series": SeedMutation(
-        77, Change("agents/calls/children.py", "                self._begin_series(kind)\n", "                pass\n")
+        77, Change("agents/calls/children.py", "self._begin_series(drawn) if needs_series else drawn", "drawn")
     ),
     "a stored result holds no call": SeedMutation(
         77, Change("agents/calls/entries.py", "if len(position) > 1 and position not in self.held_by:", "if False:")

@@ -10,6 +10,7 @@ from itertools import count
 from typing import Any
 
 import pytest
+from langchain_core.messages import HumanMessage
 from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
@@ -102,6 +103,158 @@ def test_a_resumed_node_that_skips_a_child_does_not_commit_its_effect(
         graph.invoke(YES, THREAD)
 
     assert desk.booked == []
+
+
+def look_up_once(kind: str, outages: list[Exception]) -> None:
+    """Optional work, whose failure its caller ignores."""
+
+    def look_up(_state: object) -> None:
+        if outages:
+            raise outages.pop()
+
+    with suppress(ConnectionError):
+        task(look_up)(None).result() if kind == "task" else chain(look_up).invoke({"messages": ["look up"]})
+
+
+@pytest.mark.parametrize("failing", ["task", "subgraph"])
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+def test_a_child_after_an_unrelated_failure_keeps_the_result_that_a_person_has_confirmed(
+    sagas: Countermand, desk: Desk, failing: str, kind: str
+) -> None:
+    outages: list[Exception] = [ConnectionError()]
+    quotes: list[str] = []
+
+    def quote(_state: object) -> None:
+        quotes.append(f"quote {len(quotes) + 1}")
+
+    def node(_state: object) -> None:
+        look_up_once(failing, outages)
+        as_child(kind, quote)()
+        interrupt(quotes[-1])
+        desk.book(quotes[-1])
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    for given in (GO, YES):
+        graph.invoke(given, THREAD)
+
+    assert desk.booked == ["quote 1"]
+
+
+@pytest.mark.parametrize("failing", ["task", "subgraph"])
+def test_a_subgraph_keeps_its_memory_after_an_unrelated_failure(sagas: Countermand, desk: Desk, failing: str) -> None:
+    outages: list[Exception] = []
+    clerk = chain(lambda state: desk.book(f"invoice {len(state['messages'])}") and None, checkpointer=True)
+
+    def node(_state: object) -> None:
+        look_up_once(failing, outages)
+        clerk.invoke({"messages": ["the next invoice"]})
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    outages.append(ConnectionError())
+    graph.invoke(GO, THREAD)
+
+    assert desk.booked == ["invoice 1", "invoice 2"]
+
+
+def test_a_retry_that_skips_a_subgraph_with_a_memory_does_not_commit(sagas: Countermand, desk: Desk) -> None:
+    outages: list[Exception] = []
+    clerk = chain(lambda _: desk.book("invoice") and None, checkpointer=True)
+
+    def node(_state: object) -> None:
+        desk.book("order")
+        if outages:
+            raise outages.pop()
+        clerk.invoke(GO)
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph.invoke(GO, THREAD)
+    outages.append(ConnectionError())
+    with pytest.raises(CountermandError, match="has run no node"):
+        graph.invoke(GO, THREAD)
+
+    assert desk.booked == ["invoice", "order"]
+
+
+def test_a_paused_subgraph_goes_on_in_a_retry_of_its_resumed_node(sagas: Countermand, desk: Desk) -> None:
+    outages: list[Exception] = []
+    drafts = count(1)
+    trip = chain(lambda _: desk.book(f"draft {next(drafts)}") and None, lambda _: interrupt("sure?") and None)
+
+    def node(state: Any) -> None:
+        if outages:
+            raise outages.pop()
+        trip.invoke(state)
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph.invoke(GO, THREAD)
+    outages.append(ConnectionError())
+    graph.invoke(YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["draft 1"], ["draft 1"])
+
+
+def test_a_subgraph_is_stopped_if_it_would_lose_its_memory(sagas: Countermand, desk: Desk) -> None:
+    outages: list[Exception] = [ConnectionError()]
+    clerk = chain(lambda _: desk.book("invoice") and None, checkpointer=True)
+
+    def node(_state: object) -> None:
+        look_up_once("subgraph", outages)
+        clerk.invoke({"messages": ["look up"]})
+
+    with pytest.raises(CountermandError, match="without its memory"):
+        sagas.wrap(chain(node, checkpointer=InMemorySaver())).invoke(GO, THREAD)
+
+    assert desk.made == []
+
+
+@pytest.mark.parametrize("kind", ["task", "subgraph"])
+def test_the_result_of_a_fallback_is_not_taken_for_that_of_the_next_child(
+    sagas: Countermand, desk: Desk, kind: str
+) -> None:
+    outages = [ConnectionError()]
+
+    def work(state: Any) -> None:
+        job = state["messages"][-1].text
+        if job == "first choice" and outages:
+            raise outages.pop()
+        if job == "hotel":
+            desk.book(job)
+
+    def run(job: str) -> None:
+        given = {"messages": [HumanMessage(job)]}
+        task(work)(given).result() if kind == "task" else chain(work).invoke(given)
+
+    def node(_state: object) -> None:
+        desk.book("flight")
+        try:
+            run("first choice")
+        except ConnectionError:
+            run("second choice")
+        interrupt("a hotel too?")
+        run("hotel")
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+    with pytest.raises(CountermandError, match="may take one for the other"):
+        graph.invoke(YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+def test_a_retry_of_an_interrupt_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
+    """By default, ``with_retry()`` takes an interrupt for an error."""
+    trip = chain(
+        lambda _: desk.book("seat") and None, lambda _: interrupt("a room too?") and desk.book("room") and None
+    )
+    retried = trip.with_retry(wait_exponential_jitter=False)
+
+    graph = sagas.wrap(chain(lambda state: retried.invoke(state), checkpointer=InMemorySaver()))  # noqa: PLW0108 - a node that calls it
+    result = graph.invoke(GO, THREAD)
+    while asked := result.get("__interrupt__"):
+        result = graph.invoke(Command(resume={each.id: "yes" for each in asked}), THREAD)
+
+    assert (desk.made, desk.booked) == (["seat", "room"], ["room", "seat"])
 
 
 def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:

@@ -71,6 +71,8 @@ class Option(StrEnum):
     GOTO = auto()
     """A node has no edge, and returns a ``Command``."""
     BREAKPOINT = auto()
+    LOOKUP = auto()
+    """A node begins with a ``@task`` that fails only the first time, and ignores that failure."""
     IDENTICAL = auto()
     """All states of a ``Send`` are equal."""
     REVIEW = auto()

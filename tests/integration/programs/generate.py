@@ -68,7 +68,14 @@ def generate(seed: int, *, is_served: bool = False) -> Case:
     # A worker runs a graph by ``astream``, which an agent's sync middleware does not support.
     is_async = is_async or (is_served and program.has(Kind.AGENT))
     user = _user(draw, program, User(is_served=is_served, is_async=is_async))
-    return Case(program, user, tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3)))))
+    faults = tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3))))
+    # A feature that is drawn last leaves the rest of each seed as it is.
+    return Case(_with_lookups(program) if draw.random() < 0.15 else program, user, faults)
+
+
+def _with_lookups(part: Part) -> Part:
+    options = part.options | {Option.LOOKUP} if part.kind is Kind.NODE else part.options
+    return replace(part, options=options, body=tuple(map(_with_lookups, part.body)))
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

@@ -340,10 +340,22 @@ class Builder:
                 receipt = await self._between_sites(node.id, partial(self._call, "book", other_item(node)))
                 receipts = [receipt, new_receipt(handled(node, tag))]
             else:
+                await self._look_up(node)
                 receipts = await self._run(node.body, tag)
             return Command(update={"receipts": receipts}, goto=goto) if goto else {"receipts": receipts}
 
         return self._function(code)
+
+    async def _look_up(self, node: Part) -> None:
+        async def code(_given: None) -> list[str]:
+            if node.id not in self._world.looked_up:
+                self._world.looked_up.add(node.id)
+                raise Transient
+            return []
+
+        if Option.LOOKUP in node.options:
+            with suppress(Transient):
+                await self._results([task(name="look_up")(self._function(code))(None)])
 
     # Agents.
 

@@ -135,6 +135,7 @@ class _Trial:
         self._open_receipts: set[str] = set()
         # The irreversible effects of a revoked run, which its replay may either use or repeat with an approval.
         self._reusable: set[str] = set()
+        self._revoked: set[str] = set()
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -160,6 +161,7 @@ class _Trial:
         # A saga of which nothing can be undone is not revoked.
         revokes = user.on_fork == "undo" and final != self._kept
         if revokes:
+            self._revoked = self._kept - final
             self._kept = final
             self._reusable = final
         message = FIRST_MESSAGE if user.sequel == "replay" else _SECOND_MESSAGE
@@ -273,7 +275,8 @@ class _Trial:
         raised_in_worker = self._case.user.is_served and cause is not None and cause.kind is CauseKind.ERROR
         if raised_in_worker and why.partition(":")[0] not in _EXPECTED_NAMES:
             raise _Wrong(Outcome.INTERNAL_EXCEPTION, why)
-        was_undone = any("provider: undo" in line and "None" not in line for line in self._world.trace[-1:-8:-1])
+        undos = [line for line in self._world.trace[-1:-8:-1] if "provider: undo" in line]
+        was_undone = any(line.split()[-1] not in {"None", *self._revoked} for line in undos)
         if was_undone and ending.last_message is not None and "ransaction was" not in ending.last_message:
             raise _Wrong(Outcome.FALSE_REPORT, f"its thread is not told of the rollback: {ending.last_message!r}")
         is_in_doubt = report and any(residual.status is ResidualStatus.IN_DOUBT for residual in report.residuals)

@@ -48,6 +48,7 @@ class World:
         unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
         refused: The effects that the provider has refused.
         gave_up_work: Whether an error handler has begun other work than its node's.
+        looked_up: The ids of the nodes whose lookup has failed.
         sagas: The ids of the sagas that have called the provider.
         cancel: Cancels the request that is under way.
         busy: How many calls are under way.
@@ -62,6 +63,7 @@ class World:
         self.unrecoverable = False
         self.refused = Counter[str]()
         self.gave_up_work = False
+        self.looked_up: set[int] = set()
         self.sagas: list[str] = []
         self.cancel: Callable[[], object] = lambda: None
         self.busy = 0
