@@ -18,7 +18,7 @@ QUICK_PARTS = 4
 """``make test`` runs these, and ``make programs`` runs all in parallel."""
 
 _MISNUMBERED = "resumed, retried and resumed again"
-"""The one needless rollback that is known. ``agents/calls/children.py`` says why it remains."""
+"""The one needless rollback that is frequent. ``agents/calls/children.py`` says why it remains."""
 
 
 def checked(seed: int, sagas: Countermand, *, is_served: bool = False) -> Verdict:
