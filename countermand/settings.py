@@ -208,6 +208,11 @@ class Settings(BaseSettings):
         gt=0,
         description="Maximum model calls per second, over all workers; chats and swarms each have this limit.",
     )
+    admission_seconds: float = Field(
+        default=600,
+        gt=0,
+        description="How long a run waits, before its first effect, while its process is overloaded.",
+    )
     drain_seconds: float = Field(
         default=20,
         ge=0,

@@ -16,7 +16,7 @@ from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.errors import Refusals
-from countermand.tools.functions import Function, call_function, hints_of
+from countermand.tools.functions import Function, call_tool_function, hints_of
 from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Decorator:
         async def forward(call: StepContext, given: BaseModel) -> BaseModel:
             already_handled = sys.exception()
             try:
-                returned = cast("BaseModel", finished(await call_function(function, call, given)))
+                returned = cast("BaseModel", finished(await call_tool_function(function, call, given)))
             except (ToolRefused, ToolUnavailable, StillPending):
                 raise
             except Exception as error:

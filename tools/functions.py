@@ -1,12 +1,13 @@
 """Calls the functions of a declaration: sync or async, and with the values that their parameters name."""
 
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Self, get_type_hints
 
-from countermand.saga.execution.activity_calls import in_thread
+from countermand.saga.execution.attempts import call_in_thread, in_thread
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import StepContext
 
@@ -15,10 +16,16 @@ Function = Callable[..., object]
 
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
     """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
-    if inspect.iscoroutinefunction(function):
-        returned: object = function(*args, **kwargs)
-    else:
-        returned = await in_thread(lambda: function(*args, **kwargs))
+    return await _result_of(partial(function, *args, **kwargs), in_thread)
+
+
+async def call_tool_function(function: Function, /, *args: object) -> object:
+    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call``."""
+    return await _result_of(partial(function, *args), call_in_thread)
+
+
+async def _result_of(call: Callable[[], object], in_a_thread: Callable[[Function], Awaitable[object]]) -> object:
+    returned = call() if inspect.iscoroutinefunction(call) else await in_a_thread(call)
     while inspect.isawaitable(returned):
         returned = await returned
     return returned

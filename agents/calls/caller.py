@@ -12,7 +12,7 @@ import asyncio
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -42,29 +42,35 @@ class Job(Generic[T]):
     """A function that a coroutine asks its caller to run. Without ``arun``, an async caller calls ``run`` in a thread.
 
     Cancelling ``outcome`` withdraws the job, unless it has begun.
+
+    Attributes:
+        threads: The pool of that thread; by default that of the caller's loop.
     """
 
     run: Callable[[], T]
     arun: Callable[[], Awaitable[T]] | None = None
     outcome: Future[T] = field(default_factory=Future[T])
+    started: Future[None] = field(default_factory=Future[None])
+    threads: Executor | None = None
 
     def do(self) -> None:
         """Run the job in this thread, and set its outcome."""
         if self.outcome.set_running_or_notify_cancel():
-            with self._reporting_errors():
+            with self._running():
                 self.outcome.set_result(self.run())
 
     async def ado(self) -> None:
         """Run the job on this event loop, and set its outcome."""
         if self.arun is None:
             # The thread reports the outcome itself, also if this loop is gone by then.
-            await asyncio.to_thread(self.do)
+            await asyncio.get_running_loop().run_in_executor(self.threads, copy_context().run, self.do)
         elif self.outcome.set_running_or_notify_cancel():
-            with self._reporting_errors():
+            with self._running():
                 self.outcome.set_result(await self.arun())
 
     @contextmanager
-    def _reporting_errors(self) -> Generator[None]:
+    def _running(self) -> Generator[None]:
+        self.started.set_result(None)
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the coroutine that waits for the job gets it

@@ -6,7 +6,6 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
@@ -20,14 +19,17 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
 from typing_extensions import override
 
+from countermand.agents.calls.admission import Admission, Meters
 from countermand.agents.calls.caller import Caller, Job
 from countermand.agents.calls.known_tools import HOW_TO_SHARE, KnownTools
+from countermand.agents.calls.lock_queues import LockQueues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
-from countermand.saga.execution.activity_calls import LateAttempts, LateResult
+from countermand.saga.execution.attempts import CALLER_LEFT, Attempts, LateResult, await_call, threads_of_attempt
 from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.retries import ADMISSION_TIMEOUT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.model.types import JsonObject, SagaOptions, StepContext
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from countermand.cache.connection import SharedRate
 
 T = TypeVar("T")
-
-_CALLER_LEFT = "not run, because its caller stopped waiting"
 
 _CONCURRENT_CALLS = 10_000
 """No limit in practice: the activity of a call only waits for its caller."""
@@ -88,19 +88,11 @@ class Handoff:
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         if self._closed:
-            raise NotCalled(_CALLER_LEFT)
-        attempt = self._attempt(step)
+            raise NotCalled(CALLER_LEFT)
+        attempt = replace(self._attempt(step), threads=threads_of_attempt())
         self._attempts.append(attempt)
         self._caller.offer(attempt)
-        outcome = asyncio.wrap_future(attempt.outcome)
-        while not outcome.done():
-            # Code that has begun can't be stopped from here, and a rollback needs its result.
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([outcome])
-            attempt.outcome.cancel()
-        if outcome.cancelled():
-            raise NotCalled(_CALLER_LEFT)
-        return outcome.result()
+        return await await_call(attempt.outcome, attempt.started)
 
 
 class ToolActivities:
@@ -122,7 +114,7 @@ class ToolActivities:
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None
         self.listed: Listed = ()
-        self._attempts = LateAttempts()
+        self._attempts = Attempts()
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
         """Keep what the undo of a call needs from this process."""
@@ -152,7 +144,7 @@ class ToolActivities:
         handoff = self.handoffs.get(step.call.request or "")
         if handoff is None:
             first = activity.info().attempt == 1 and not step.repeated
-            raise ApplicationError(_CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
         self.enter_application()
         call = asyncio.create_task(activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step))
         try:
@@ -248,6 +240,8 @@ class Engine(ABC):
     Attributes:
         task_queue: Of its sagas, and of the undos and probes of processes that have died.
         own_queue: Of the calls that this process makes, and of their undos and probes while it lives.
+        admission: Lets its requests go to Temporal.
+        lock_queues: Let its calls ask for their locks.
         environment: What a process must share to undo those calls.
         before_exit: By saga, what has to be finished before the workers stop.
         transactions: Those that are still referred to.
@@ -261,6 +255,8 @@ class Engine(ABC):
         self._loop, self.tools, self.activities = loop, tools, activities
         self.task_queue = queue
         self.own_queue = f"{queue}-calls-{uuid.uuid4().hex[:12]}"
+        self.admission = Admission(ADMISSION_TIMEOUT)
+        self.lock_queues = LockQueues(self.admission)
         self.environment: dict[str, str] = {}
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self.options, self.transactions = SagaOptions(), WeakSet[object]()
@@ -273,6 +269,11 @@ class Engine(ABC):
     def running(self) -> bool:
         """Whether the engine's loop is running, so that it accepts coroutines."""
         return self._loop.is_running()
+
+    def measure_with(self, client: Client) -> None:
+        """Record the admission's metrics where a client records its own."""
+        if (runtime := client.service_client.config.runtime) is not None:
+            self.admission.meters = Meters(runtime.metric_meter)
 
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""

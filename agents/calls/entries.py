@@ -30,6 +30,7 @@ class Entry(BaseModel):
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
+        locks: It takes a lock, or may.
         done: It has a result, or may have its effect at any time.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
@@ -54,6 +55,7 @@ class Entry(BaseModel):
     skips: tuple[str, ...] = ()
     interrupts: int = 0
     pivots: bool = False
+    locks: bool = False
     done: bool = False
     has_result: bool = False
     released: bool = False

@@ -17,6 +17,7 @@ from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
+from countermand.agents.calls.admission import Place
 from countermand.agents.calls.engine import Engine, Handoff
 from countermand.agents.models.prices import usage_of
 from countermand.saga.driven.client import DrivenTransaction
@@ -33,7 +34,7 @@ from countermand.saga.driven.messages import (
     Reply,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
-from countermand.saga.execution.activity_calls import LateResult, report_late
+from countermand.saga.execution.attempts import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.restored import STOPPED, was_held
@@ -152,6 +153,36 @@ class RemoteSaga:
         self._calls: dict[Handoff, asyncio.Event] = {}
         self._paused = False
         self._waiting = 0
+        self._admitting: asyncio.Task[Place] | None = None
+
+    @asynccontextmanager
+    async def admitted(self, *, waited: float = 0) -> AsyncGenerator[None]:
+        """Wait until the saga may begin, unless it has. The body's first request then goes to Temporal at once.
+
+        Its run may have ``waited`` for some seconds already. Raises ``Overloaded``.
+        """
+        if self.started:
+            yield
+            return
+        # Parallel calls share the wait.
+        admitting = self._admitting or asyncio.create_task(self._engine.admission.enter(is_new=True, waited=waited))
+        self._admitting = admitting
+        place = await asyncio.shield(admitting)
+        try:
+            yield
+        finally:
+            self._admitting = None
+            if place.is_unused:
+                place.leave()
+
+    @asynccontextmanager
+    async def _in_place(self) -> AsyncGenerator[None]:
+        """Hold a place for a request: the one with which the saga was admitted, or else the next that is free."""
+        admitting = self._admitting
+        has_place = admitting and admitting.done() and not admitting.exception() and admitting.result().is_unused
+        place = admitting.result() if admitting and has_place else await self._engine.admission.enter()
+        with place.sending():
+            yield
 
     async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
         """Send a call to the saga, and return its reply. The call's attempts run through the ``handoff``."""
@@ -341,21 +372,13 @@ class RemoteSaga:
         options = self._engine.options.model_copy(update={"visibility": False} if self.start.dry_run else {})
         start = self.start.model_copy(update={"options": options})
         driven = self._driven = self._driven or DrivenTransaction(
-            client, self.id, start, task_queue=self._engine.task_queue
+            client, self.id, start, task_queue=self._engine.task_queue, admit=self._in_place
         )
         # A query may have come before the saga's policy and principal were known.
         driven.start = start
-        request, silent = asyncio.ensure_future(send(driven)), 0
+        request = asyncio.ensure_future(send(driven))
         try:
-            if not self.started and not (await asyncio.wait([request], timeout=_SUSPECT_AFTER))[0]:
-                await self._check_application(driven)
-            while not (await asyncio.wait([request], timeout=_CHECK_EVERY))[0]:
-                try:
-                    await driven.status()
-                    silent = 0
-                except (RPCError, WorkflowQueryFailedError):
-                    if (silent := silent + 1) == _SILENT_CHECKS:
-                        raise
+            await self._watch(request, driven)
             return request.result()
         except (WorkflowFailureError, WorkflowAlreadyStartedError):
             raise
@@ -366,6 +389,24 @@ class RemoteSaga:
             ) from error
         finally:
             request.cancel()
+
+    async def _watch(self, request: asyncio.Future[T], driven: DrivenTransaction) -> None:
+        """Wait for a request, and raise if its saga will not answer. A congested server is up, and gets no checks."""
+        may_be_foreign = not self.started
+        silent = 0
+        while not (await asyncio.wait([request], timeout=_SUSPECT_AFTER if may_be_foreign else _CHECK_EVERY))[0]:
+            if self._engine.admission.is_congested:
+                silent = 0
+            elif may_be_foreign:
+                may_be_foreign = False
+                await self._check_application(driven)
+            else:
+                try:
+                    await driven.status()
+                    silent = 0
+                except (RPCError, WorkflowQueryFailedError):
+                    if (silent := silent + 1) == _SILENT_CHECKS:
+                        raise
 
     async def _check_application(self, driven: DrivenTransaction) -> None:
         """Raise ``CountermandError`` if another application has started the saga, since only its workers answer."""

@@ -12,7 +12,7 @@ from countermand.agents.calls.remote import RemoteSaga
 from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.history.runs import read_closed
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.errors import IdempotencyError, SagaRolledBack
+from countermand.saga.model.errors import IdempotencyError, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.ids import REQUEST, RUN
 from countermand.saga.model.reports import (
     Compensation,
@@ -75,10 +75,20 @@ async def claim(
     """
 
     async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
-        await RemoteSaga(engine, saga_id, start).begin(memo)
+        remote = RemoteSaga(engine, saga_id, start)
+        await remote.begin(memo)
+        if engine.admission.is_congested:
+            # Temporal takes a start before any worker has, so the start alone would not show how busy those are.
+            with suppress(TemporalUnreachable):
+                await remote.status()
 
+    client = await engine.client()
     while True:
-        saga_id, is_new = await start_once(await engine.client(), request, begin)
+        place = await engine.admission.enter(is_new=True)
+        with place.sending():
+            if caller.left:
+                raise CallerLeft
+            saga_id, is_new = await start_once(client, request, begin)
         remote = RemoteSaga(engine, saga_id, start)
         if is_new:
             remote.started = True

@@ -45,7 +45,7 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.locks import ALREADY_DONE
+from countermand.saga.model.locks import ALREADY_DONE, lock_names
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
@@ -155,6 +155,7 @@ class StepCall:
             entry.job = task.job()
         entry.add_id(call_id)
         entry.excused = excused
+        entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
@@ -222,7 +223,7 @@ class StepCall:
         while not caller.left:
             try:
                 await self._await_siblings()
-                self._reply = reply = await self._send(caller)
+                self._reply = reply = await self._send_in_turn(caller)
             except PolicyRefused as refusal:
                 self._reply = reply = Reply(error=f"{self._tool.name}: {refusal}")
                 transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
@@ -279,7 +280,29 @@ class StepCall:
         if place is not None and not self._entry.done:
             await place.siblings.await_turn(place.call, self._tool, is_repeat=self._is_repeat)
 
-    async def _send(self, caller: Caller) -> Reply:
+    async def _send_in_turn(self, caller: Caller) -> Reply:
+        """Send the call once it may ask for its locks, and its saga may begin. Raises ``Overloaded``."""
+        engine, remote = self._transaction.engine, self._transaction.remote
+        async with engine.lock_queues.turn(self._queued_locks(), self._tool.execution.lock_timeout) as turn:
+            if turn.waited >= engine.admission.patience.total_seconds() and not remote.started:
+                raise engine.admission.turn_away(f"it has waited {turn.waited:.0f} s for a lock of {self._tool.name}")
+            async with remote.admitted(waited=turn.waited):
+                if caller.left:
+                    raise CallerLeft
+                reply = await self._send(caller, stalled=turn.stalled)
+            turn.has_got_locks = reply.result is not None or bool(self._raised or self._refused)
+        return reply
+
+    def _queued_locks(self) -> tuple[str, ...]:
+        """The locks for which the call waits in this process first; none if its saga may hold a lock already."""
+        transaction = self._transaction
+        if not self._tool.locks or self._entry.done or transaction.options.dry_run:
+            return ()
+        if any(other.locks for other in transaction.memo.entries if other is not self._entry):
+            return ()
+        return lock_names(self._tool.locks, _recorded_arguments(self._invocation))
+
+    async def _send(self, caller: Caller, *, stalled: timedelta) -> Reply:
         transaction, entry, invocation = self._transaction, self._entry, self._invocation
         if transaction.is_finished:
             raise NoTransaction(self._tool.name)
@@ -313,6 +336,7 @@ class StepCall:
             agent=self._agent,
             script_tools=script_tools_of(definition),
             shares_task=bool(last and invocation.call_id and self._task.only_call is None),
+            waited_for_locks=stalled,
         )
         request = CallRequest(
             id=uuid.uuid4().hex,

@@ -168,7 +168,10 @@ async def _admit(transaction: Transaction, agent: str | None) -> None:
     if budgets and not (transaction.first or transaction.is_finished or transaction.memo.finishes):
         try:
             request = ModelRequest(budgets=budgets, agent=agent)
-            await remote.admit_model(request, transaction.decisions)
+            await engine.client()
+            async with remote.admitted():
+                if not transaction.is_finished:
+                    await remote.admit_model(request, transaction.decisions)
         except Exception as error:
             # A graph may handle the error, and call another model.
             transaction.fail(error)

@@ -134,6 +134,7 @@ class _WorkerEngine(Engine):
     def __init__(self, client: Client, tools: Pack, context: Context) -> None:
         super().__init__(asyncio.get_running_loop(), tools, ToolActivities(tools), "countermand")
         self._client = client
+        self.measure_with(client)
         self._submitted: set[Future[Any]] = set()
         self._worker = self.worker_for_calls(client)
         self._working = asyncio.create_task(self._worker.run(), context=context.copy())

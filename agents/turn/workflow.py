@@ -33,9 +33,9 @@ from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.in_workflow import uninterrupted, wait_until
+from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
@@ -150,6 +150,7 @@ class GraphTurn(ApplicationSaga):
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
+        self._heartbeat_timeout = HEARTBEAT_TIMEOUT
 
     @workflow.run
     @override
@@ -228,6 +229,9 @@ class GraphTurn(ApplicationSaga):
         if isinstance(error.cause, ApplicationError):
             # Its worker is alive, but can't reach something.
             await workflow.sleep(_FIRST_PAUSE * 2**losses)
+        if missed_heartbeat(error) and losses > 1:
+            # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
+            self._heartbeat_timeout = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
         has_committed = self._end is not None and self._end.commit
         return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
 
@@ -239,7 +243,7 @@ class GraphTurn(ApplicationSaga):
             result_type=RunOutput,
             task_queue=graph.run_queue or queue_of_runs(workflow.info().task_queue, graph.name),
             start_to_close_timeout=_LONGEST_RUN,
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            heartbeat_timeout=self._heartbeat_timeout,
             # This workflow has to know of each loss: it decides whether the turn can continue, and where.
             retry_policy=RetryPolicy(maximum_attempts=1),
             cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,

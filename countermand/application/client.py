@@ -77,6 +77,7 @@ class Countermand:
         resume_within: How long an interrupted run keeps its saga open.
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
             which must be text or numbers, are recorded with each step, so that any process can restore them.
+        metrics: The ``host:port`` at which this process serves its metrics for Prometheus, such as ``127.0.0.1:9464``.
         settings: By default from ``COUNTERMAND_*`` variables.
 
     Raises:
@@ -95,6 +96,7 @@ class Countermand:
         lease: timedelta = timedelta(seconds=30),
         resume_within: timedelta = timedelta(days=1),
         undo_context: Iterable[ContextVar[Any] | str] = (),
+        metrics: str | None = None,
         settings: Settings | None = None,
     ) -> None:
         self._name = None if name is None else checked_id("name", name)
@@ -107,7 +109,7 @@ class Countermand:
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
-        self.role = Role()
+        self.role = Role(metrics=metrics)
         self._engine: ApplicationEngine | None = None
 
     @cached_property
@@ -274,6 +276,7 @@ class Countermand:
             IdempotencyError: The block makes other calls than the one that has committed with its key.
             SagaRolledBack: It did not commit; ``report`` says what was undone, ``__cause__`` what the block raised. A
                 cancel, a ``KeyboardInterrupt`` and any error before the first step pass unchanged.
+            Overloaded: The process could not begin the saga in time. Nothing was done.
             TemporalUnreachable: Raised before an effect, or if the saga's end is not known.
 
         Example::

@@ -33,7 +33,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, Settings
-from countermand.telemetry.runtimes import ForkedAfterConnect
+from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
 
 T = TypeVar("T")
 
@@ -50,6 +50,7 @@ class Role:
     Attributes:
         is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
         queues: None for a process that only runs graphs, and leaves their sagas to the workers of its task queue.
+        metrics: The address at which an application serves its metrics. A worker has a ``runtime`` instead.
         shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
 
@@ -57,6 +58,7 @@ class Role:
     queues: Queues | None = "all"
     build_id: str | None = None
     runtime: Runtime | None = None
+    metrics: str | None = None
     patience: float = 0.0
     shared_tools: Toolset | None = None
 
@@ -96,9 +98,11 @@ class ApplicationEngine(Engine):
             )
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
+        self.admission.patience = timedelta(seconds=settings.admission_seconds)
         self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
+        runtime = runtime_with_metrics(role.metrics) if role.metrics else role.runtime
         serve = partial(
-            serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience, drains=role.is_worker
+            serving, settings, queues=role.queues, runtime=runtime, patience=role.patience, drains=role.is_worker
         )
         self._serve_tools = partial(
             serve,
@@ -221,6 +225,7 @@ class ApplicationEngine(Engine):
     async def _run_workers(self) -> None:
         async with self._serve_tools() as client, self._serve_shared():
             plugin: Any = client.config()["plugins"][0]
+            self.measure_with(client)
             self.prices = plugin.graphs.prices
             self.model_rate = plugin.graphs.model_rate
             self.checkpoints = plugin.conversations.checkpointer

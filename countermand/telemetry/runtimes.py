@@ -40,6 +40,12 @@ def _first_runtime() -> tuple[Runtime, int]:
     return create_runtime(), os.getpid()
 
 
+@cache
+def runtime_with_metrics(address: str) -> Runtime:
+    """The process's runtime that serves metrics at an address, which it keeps. Raises ``MetricsUnavailable``."""
+    return create_runtime(metrics=address)
+
+
 def create_runtime(*, metrics: str | None = None, forward_log: bool = False) -> Runtime:
     """Create a runtime for clients and workers.
 
@@ -61,5 +67,5 @@ def create_runtime(*, metrics: str | None = None, forward_log: bool = False) -> 
         return Runtime(telemetry=TelemetryConfig(logging=_FORWARDED if forward_log else None, metrics=served or None))
     except (RuntimeError, ValueError) as error:
         raise MetricsUnavailable(
-            f"--metrics {metrics}: can't serve there ({error}): use a free host:port, such as 127.0.0.1:9464"
+            f"can't serve metrics at {metrics} ({error}): use a free host:port, such as 127.0.0.1:9464"
         ) from error

@@ -2,16 +2,18 @@
 
 import asyncio
 import uuid
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
 from temporalio.client import (
     Client,
     WithStartWorkflowOperation,
     WorkflowHandle,
+    WorkflowUpdateHandle,
     WorkflowUpdateRPCTimeoutOrCancelledError,
+    WorkflowUpdateStage,
 )
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
@@ -26,6 +28,7 @@ _IN_FLIGHT = 8
 """Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
 
 _QUERY_TIMEOUT = timedelta(seconds=10)
+_ACCEPTED: Final = WorkflowUpdateStage.ACCEPTED
 
 
 class DrivenTransaction:
@@ -36,13 +39,24 @@ class DrivenTransaction:
         saga_id: The transaction's id. Another process continues the transaction by using the same id.
         start: How it runs.
         task_queue: The queue of the workers that serve its tools.
+        admit: Surrounds each update until the saga has accepted it, and may make it wait.
     """
 
-    def __init__(self, client: Client, saga_id: str, start: OpenTransaction, *, task_queue: str) -> None:
+    def __init__(
+        self,
+        client: Client,
+        saga_id: str,
+        start: OpenTransaction,
+        *,
+        task_queue: str,
+        admit: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> None:
         self.id = saga_id
         self._client, self.start, self._task_queue = client, start, task_queue
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
         self._started = bool(start.client)
+        self._admit = admit
+        self._accepted_calls = 0
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
@@ -80,18 +94,36 @@ class DrivenTransaction:
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
         request = request.model_copy(update={"client": self.start.client})
-        ending = self.handle.execute_update("countermand.end", request, result_type=Ended)
-        return await if_found(ending) or await self.handle.result()
+        async with self._admit():
+            accepting = self.handle.start_update(
+                "countermand.end", request, wait_for_stage=_ACCEPTED, result_type=Ended
+            )
+            update = await if_found(accepting)
+        return (update and await if_found(update.result())) or await self.handle.result()
 
     async def status(self) -> SagaReport:
         """Query the transaction's report: its steps, and the calls that wait for a person."""
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:
-        """Renew the lease without a call."""
-        await if_found(self.handle.signal(ApplicationSaga.renew))
+        """Renew the lease without a call. It does not run out during a call, and begins again at its end."""
+        if not self._accepted_calls:
+            await if_found(self.handle.signal(ApplicationSaga.renew))
 
     async def _send(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
+        async with self._admit():
+            accepted = await self._start_update(update, request, id_)
+        self._started = True
+        is_call = isinstance(request, CallRequest)
+        self._accepted_calls += is_call
+        try:
+            return await accepted.result()
+        finally:
+            self._accepted_calls -= is_call
+
+    async def _start_update(
+        self, update: str, request: CallRequest | ModelRequest, id_: str
+    ) -> WorkflowUpdateHandle[Reply]:
         if not self._started:
             start = WithStartWorkflowOperation(
                 ApplicationSaga.run,
@@ -103,14 +135,14 @@ class DrivenTransaction:
                 search_attributes=initial_state(self.start.options, self.start.principal),
             )
             try:
-                return await self._client.execute_update_with_start_workflow(
-                    update, request, start_workflow_operation=start, id=id_, result_type=Reply
+                return await self._client.start_update_with_start_workflow(
+                    update, request, start_workflow_operation=start, wait_for_stage=_ACCEPTED, id=id_, result_type=Reply
                 )
             except WorkflowAlreadyStartedError:
                 # The start operation holds the error too; if that is never retrieved, Python prints a warning.
                 with suppress(WorkflowAlreadyStartedError):
                     await start.workflow_handle()
-        return await self.handle.execute_update(update, request, id=id_, result_type=Reply)
+        return await self.handle.start_update(update, request, wait_for_stage=_ACCEPTED, id=id_, result_type=Reply)
 
     async def _reply(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
         reply = await if_found(self._send(update, request, id_))

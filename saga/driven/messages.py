@@ -184,6 +184,7 @@ class CallDetails(Frozen):
         agent: The agent that chose the call; by default the transaction's.
         script_tools: If the call is a plan script, the tools that it may call.
         shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
+        waited_for_locks: How much of its ``lock_timeout`` the call has used in its process.
     """
 
     identity: str
@@ -197,6 +198,7 @@ class CallDetails(Frozen):
     agent: str | None = None
     script_tools: tuple[DescribedTool, ...] = ()
     shares_task: bool = False
+    waited_for_locks: timedelta = timedelta()
 
 
 class CallRequest(WithDecisions):

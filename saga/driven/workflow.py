@@ -481,6 +481,7 @@ class ApplicationSaga:
         caller = {} if runs_anywhere else {"queue": details.queue, "environment": details.environment}
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
         step.lease, step.adoptable = self._start.lease, bool(self._client)
+        step.waited_for_locks = details.waited_for_locks
         return admitted
 
     def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:

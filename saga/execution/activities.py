@@ -12,7 +12,7 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.activity_calls import LateAttempts
+from countermand.saga.execution.attempts import Attempts
 from countermand.saga.execution.evidence import check_environment, undo_on_evidence, verified_undo
 from countermand.saga.history.runs import read_closed, read_left_out
 from countermand.saga.model.activity_inputs import (
@@ -34,6 +34,7 @@ from countermand.saga.model.activity_inputs import (
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     NotCalled,
+    NotStarted,
     PartlyDone,
     PresumedRefusal,
     ToolRefused,
@@ -59,6 +60,7 @@ from countermand.saga.model.values import UNRECORDED, check_result, load, load_r
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
+_LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
 
 _EXPECTED = ApplicationErrorCategory.BENIGN
 """A provider's refusal is not an error of the worker, so the worker does not log it as one."""
@@ -82,7 +84,7 @@ class Unrecordable(ValueError):
 
 
 def activities_of(
-    tools: Iterable[AnyTool], watcher: Watcher | None = None, attempts: LateAttempts | None = None
+    tools: Iterable[AnyTool], watcher: Watcher | None = None, attempts: Attempts | None = None
 ) -> dict[str, Activity]:
     """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
@@ -92,7 +94,7 @@ def activities_of(
         attempts: Shared by the activities of a worker that makes them again for each call.
     """
     served = {tool.name: tool for tool in tools}
-    attempts = attempts or LateAttempts()
+    attempts = attempts or Attempts()
     made: dict[str, Activity] = {}
     for tool in served.values():
         made[tool.name] = _forward(tool, watcher, attempts)
@@ -101,13 +103,13 @@ def activities_of(
         if tool.probe or tool.effect is Effect.READ:
             made[probe_name(tool)] = _probe(tool, attempts)
         if tool.price:
-            made[price_name(tool)] = _price(tool)
+            made[price_name(tool)] = _price(tool, attempts)
         if tool.owns:
-            made[owns_name(tool)] = _owns(tool)
+            made[owns_name(tool)] = _owns(tool, attempts)
     return made
 
 
-def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> Activity:
+def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Activity:
     may_land_late = not tool.fenced and tool.effect is not Effect.READ
 
     async def attempt(call: StepContext, args: BaseModel) -> JsonObject:
@@ -116,12 +118,17 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
         call = _this_attempt(step.call, repeated=step.repeated)
-        async with _watched(watcher, call) as ended, _attempt():
+        # A retry may wait for an earlier attempt that hangs, which is its provider's time.
+        timed = _attempt(attempts, tool.execution.timeout, may_wait=call.attempt == 1)
+        async with _watched(watcher, call) as ended, timed:
             work, result, failure = attempt(call, load(tool.args, step.args)), None, None
             try:
-                result = await (attempts.run(tool, call, work) if may_land_late else work)
+                result = await (attempts.follow(tool, call, work) if may_land_late else work)
             except StillPending as accepted:
                 return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
+            except NotStarted as error:
+                failure = CallFailure(message=str(error), outcome=Outcome.REFUSED, busy=True)
+                ended("refused")
             except (PartlyDone, PresumedRefusal, Unrecordable) as error:
                 result, failure = _failed(tool, error)
                 ended("refused" if failure.kind is CauseKind.REFUSED else "failed")
@@ -217,12 +224,12 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
         raise ToolUnavailable(message, retry_after=pause) from error
 
 
-def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: LateAttempts) -> Activity:
+def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: Attempts) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
-        async with _attempt():
+        async with _attempt(attempts):
             if step.is_last_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
@@ -271,7 +278,7 @@ async def _check_not_restored(call: StepContext) -> None:
         )
 
 
-def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
+def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
     async def read_again(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
         try:
             return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
@@ -281,7 +288,7 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
         may_still_land = attempts.may_still_land(step.call)
-        async with _attempt():
+        async with _attempt(attempts):
             await check_environment(step.call)
             args = step.args
             if step.left_out is not None:
@@ -304,21 +311,21 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
     return probe
 
 
-def _price(tool: AnyTool) -> Activity:
+def _price(tool: AnyTool, attempts: Attempts) -> Activity:
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
         if tool.price is None:
             raise ApplicationError(f"tool {tool.name} has no price", non_retryable=True)
-        async with _attempt():
+        async with _attempt(attempts):
             return await tool.price(load(tool.args, step.args))
 
     return price
 
 
-def _owns(tool: AnyTool) -> Activity:
+def _owns(tool: AnyTool, attempts: Attempts) -> Activity:
     @activity.defn(name=owns_name(tool))
     async def first_foreign(ids: OwnsInput) -> str:
-        async with _attempt():
+        async with _attempt(attempts):
             for claimed in ids.claimed:
                 if tool.owns is None or not await tool.owns(ids.principal, claimed, ids.returned):
                     return claimed
@@ -352,9 +359,11 @@ async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator
 
 
 @asynccontextmanager
-async def _attempt() -> AsyncGenerator[None]:
+async def _attempt(
+    attempts: Attempts, limit: timedelta | None = None, *, may_wait: bool = False
+) -> AsyncGenerator[None]:
     """Run an attempt at a tool's call: with heartbeats, a time limit, and its errors as Temporal failures."""
-    async with _tool_errors(), _time_limit(), heartbeats():
+    async with _tool_errors(), attempts.limited(limit, may_wait=may_wait), heartbeats():
         yield
 
 
@@ -386,30 +395,15 @@ def _log_if_shortened(error: ToolUnavailable) -> None:
 
 
 @asynccontextmanager
-async def _time_limit() -> AsyncGenerator[None]:
-    """Interrupt the body with ``ToolUnavailable`` when the activity's start-to-close timeout expires.
-
-    By then the server has given up the attempt, but the attempt would only learn it from its next heartbeat. Until then
-    it could begin a call that the provider can't tell from a valid one.
-    """
-    limit = activity.info().start_to_close_timeout
-    time = asyncio.timeout(None if limit is None else limit.total_seconds())
-    try:
-        async with time:
-            yield
-    except TimeoutError as error:
-        if not time.expired():
-            raise
-        raise ToolUnavailable(f"no answer within {limit}") from error
-
-
-@asynccontextmanager
 async def heartbeats() -> AsyncGenerator[None]:
     """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds."""
+    # Each is a request to Temporal, so an activity that may be silent for longer sends fewer.
+    timeout = activity.info().heartbeat_timeout or timedelta()
+    interval = min(max(timeout / 10, HEARTBEAT_INTERVAL), _LONGEST_HEARTBEAT_INTERVAL)
 
     async def beat() -> None:
         while True:
-            await asyncio.sleep(HEARTBEAT_INTERVAL.total_seconds())
+            await asyncio.sleep(interval.total_seconds())
             activity.heartbeat()
 
     task = asyncio.create_task(beat())

@@ -1,19 +1,14 @@
 """The activities of a step, as its workflow schedules them: price, forward call, probe and undo."""
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
 
-from temporalio import activity, workflow
-from temporalio.client import Client
+from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType, WorkflowAlreadyStartedError
+from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
-from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.step import Step
@@ -30,21 +25,17 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
 )
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.ids import LATE
-from countermand.saga.model.pending import StillPending
+from countermand.saga.model.in_workflow import despite_late_heartbeats, missed_heartbeat
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import (
     CALL_TIMEOUT,
     HEARTBEAT_TIMEOUT,
-    HOLD_LATE,
     PROBE_ATTEMPTS,
-    RETRY_ACTIVITY,
-    Retry,
+    SLOW_HEARTBEAT_TIMEOUT,
 )
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, StepContext
+from countermand.saga.model.types import JsonObject, ProbeAnswer
 from countermand.saga.model.wording import NOT_AVAILABLE
 
 T = TypeVar("T")
@@ -52,22 +43,14 @@ T = TypeVar("T")
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
 
-_PROCESS_GONE = timedelta(seconds=10)
-"""How long a call waits on the queue of a single process."""
-
 _CALLER_GONE = timedelta(seconds=3)
 """How long an undo or a probe waits for the process that made its call, before another process may run it."""
 
 _ONLY_ATTEMPT_LOST_AFTER = timedelta(seconds=10)
-"""The heartbeat timeout of a call with one attempt. It is longer, because a timeout rolls the saga back."""
+"""The least heartbeat timeout of a call with one attempt. It is longer, because a timeout rolls the saga back."""
 
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
-
-_followed: ContextVar[bool] = ContextVar("followed", default=False)
-
-_CLEAN_UP_SECONDS = 0.25
-_RETRY_SECONDS = 5
 
 
 async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
@@ -79,15 +62,37 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
     patience = _ONLY_ATTEMPT_LOST_AFTER if step.adoptable else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
     silence = HEARTBEAT_TIMEOUT if attempts > 1 and (step.adoptable or not queue) else patience
+    try:
+        return await _start_forward(step, attempts=attempts, silence=silence, patience=patience)
+    except ActivityError as error:
+        is_wanted = not (step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None)
+        if not (is_wanted and silence == HEARTBEAT_TIMEOUT and queue == step.call.queue and missed_heartbeat(error)):
+            raise
+    # Its workers may be slow, and not dead.
+    step.stray_attempt = True
+    return await _start_forward(step, attempts=1, silence=SLOW_HEARTBEAT_TIMEOUT, patience=patience)
+
+
+async def _start_forward(step: Step, *, attempts: int, silence: timedelta, patience: timedelta) -> StepOutput:
+    """Run the activity of a call.
+
+    Args:
+        step: The call's step.
+        attempts: The most attempts.
+        silence: The heartbeat timeout.
+        patience: How long the call waits on the queue of a single process.
+    """
     step.attempts = workflow.start_activity(
         step.tool.name,
         StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
-        task_queue=queue,
-        schedule_to_start_timeout=_PROCESS_GONE if queue else None,
-        start_to_close_timeout=execution.timeout,
+        task_queue=step.call.queue,
+        schedule_to_start_timeout=patience if step.call.queue else None,
+        # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
+        # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
+        start_to_close_timeout=step.tool.execution.timeout + silence,
         heartbeat_timeout=silence,
         retry_policy=_retries(attempts),
         cancellation_type=_WAIT,
@@ -128,16 +133,17 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
     """
     if tool.price is None:
         return None
+    price = partial(
+        workflow.execute_activity,
+        price_name(tool),
+        PriceInput(args=args),
+        result_type=Money,
+        summary=f"what does {tool.name} cost?",
+        start_to_close_timeout=CALL_TIMEOUT,
+        retry_policy=_retries(PROBE_ATTEMPTS),
+    )
     try:
-        return await workflow.execute_activity(
-            price_name(tool),
-            PriceInput(args=args),
-            result_type=Money,
-            summary=f"what does {tool.name} cost?",
-            start_to_close_timeout=CALL_TIMEOUT,
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=_retries(PROBE_ATTEMPTS),
-        )
+        return await despite_late_heartbeats(price)
     except ActivityError as error:
         failure = error.cause
         reason = failure.message if isinstance(failure, ApplicationError) and failure.type == REFUSED else NOT_AVAILABLE
@@ -205,109 +211,3 @@ def _retries(attempts: int, *, first_pause: float = 0.2) -> RetryPolicy:
         maximum_interval=timedelta(seconds=5),
         maximum_attempts=attempts,
     )
-
-
-# Attempts that go on after Temporal gave them up: a thread can't be cancelled, and a process can be paused.
-
-
-class LateResult(Frozen):
-    """What an attempt returned after it was given up."""
-
-    tool: str
-    call: StepContext
-    result: JsonObject
-
-
-class LateAttempts:
-    """Tracks a worker's attempts until they really end, which may be after Temporal has given them up."""
-
-    def __init__(self) -> None:
-        self._attempts: dict[asyncio.Task[JsonObject], str] = {}
-        self._reports: set[asyncio.Task[None]] = set()
-
-    def may_still_land(self, call: StepContext) -> bool:
-        """Whether this worker still runs an attempt at a step, or a late one's effect may not be visible yet."""
-        return call.step_key in self._attempts.values()
-
-    async def run(self, tool: AnyTool, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
-        """Make an attempt. If it is cancelled and returns a result all the same, that is reported to its saga."""
-        loop = asyncio.get_running_loop()
-        late_after = loop.time() + HEARTBEAT_TIMEOUT.total_seconds()
-
-        def forget(ended: asyncio.Task[JsonObject]) -> None:
-            accepted = not ended.cancelled() and isinstance(ended.exception(), StillPending)
-            if loop.time() > late_after and not accepted:
-                # The saga counts the window from when it gave the attempt up, which may have been long before its end.
-                window = tool.late_window if _got_no_answer(ended) else tool.lag_window
-                loop.call_later(window.total_seconds(), self._attempts.pop, ended)
-            else:
-                del self._attempts[ended]
-
-        with bound(_followed, value=True):
-            task = asyncio.create_task(attempt, name=tool.name)
-        self._attempts[task] = call.step_key
-        task.add_done_callback(forget)
-        try:
-            return await asyncio.shield(task)
-        except asyncio.CancelledError:
-            task.cancel()
-            late_after = min(late_after, loop.time() + _CLEAN_UP_SECONDS)
-            report = asyncio.create_task(_report(tool.name, call, task))
-            self._reports.add(report)
-            report.add_done_callback(self._reports.discard)
-            await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)
-            raise
-
-
-def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
-    """Whether an attempt has ended with neither a result nor a refusal, so that its request may be on its way."""
-    return attempt.cancelled() or not isinstance(attempt.exception(), ToolRefused | None)
-
-
-async def in_thread(function: Callable[[], T]) -> T:
-    """Run a blocking function in a thread. Under ``LateAttempts.run``, wait for it even after a cancel."""
-    if not _followed.get():
-        return await asyncio.to_thread(function)
-    cancelled = False
-
-    def unless_cancelled() -> T:
-        if cancelled:
-            raise TimeoutError("the attempt was given up while it waited for a thread")
-        return function()
-
-    thread = asyncio.create_task(asyncio.to_thread(unless_cancelled))
-    try:
-        return await asyncio.shield(thread)
-    except asyncio.CancelledError:
-        cancelled = True
-        return await thread
-
-
-async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject]) -> None:
-    await asyncio.wait([attempt])
-    if attempt.cancelled() or attempt.exception() is not None:
-        return
-    activity.logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
-    await report_late(activity.client(), LateResult(tool=tool, call=call, result=attempt.result()))
-
-
-async def report_late(client: Client, late: LateResult) -> None:
-    """Start a workflow that undoes an effect whose result the saga missed. Retries while Temporal is unreachable."""
-    call = late.call
-    while True:
-        try:
-            # This activity's own queue may serve no workflows.
-            saga = await client.get_workflow_handle(call.saga_id).describe()
-            with suppress(WorkflowAlreadyStartedError):
-                await client.start_workflow(
-                    RETRY_ACTIVITY,
-                    Retry(activity=HOLD_LATE, args=(late,)),
-                    id=f"{LATE}{call.step_key}/{call.attempt}",
-                    task_queue=saga.task_queue,
-                )
-        except RPCError as error:
-            activity.logger.error("the late effect of %s could not be reported: %s", call.step_key, error)
-            if error.status is not RPCStatusCode.NOT_FOUND:
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-        return

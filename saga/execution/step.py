@@ -123,6 +123,7 @@ class Step:
 
     Attributes:
         locking: The step waits for its locks, so nothing was sent yet.
+        waited_for_locks: How much of its ``lock_timeout`` it has used before it has reached the saga.
         not_called: It was refused before it reached its provider, and is made again when its run is resumed.
         stopped: The rollback has stopped the call, and undoes it next.
         withdrawn: Its client has stopped this call alone.
@@ -162,6 +163,7 @@ class Step:
     undo_error: str = ""
     healing: Healing | None = None
     locking: bool = False
+    waited_for_locks: timedelta = timedelta()
     not_called: bool = False
     stopped: bool = False
     withdrawn: bool = False

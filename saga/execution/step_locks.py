@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from itertools import groupby
 
 from temporalio import workflow
@@ -16,10 +17,9 @@ from countermand.saga.execution.step import Step
 from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, Answer, Release, Request, shard_of
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepKey, saga_id_of
-from countermand.saga.model.in_workflow import uninterrupted, wait_until
+from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, Outcome
 
@@ -27,7 +27,10 @@ LOCK = "lock:"
 """``lock:<step_no>`` is the id of a request for locks."""
 
 _ASK_AGAIN = timedelta(seconds=2)
-"""The shortest time after which a waiter checks that the holder still exists."""
+"""After this time, the first waiter checks that the holder still exists. The second waits twice as long, and so on.
+
+So a queue that moves gets no such requests, and one that stands still gets about as many as its first waiter sends.
+"""
 
 _REQUEST_TIMEOUT = timedelta(seconds=10)
 _REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=5)
@@ -60,8 +63,8 @@ class StepLocks:
             for answer in waiting
         )
 
-    async def acquire(self, steps: Iterable[Step], within: timedelta) -> None:
-        """Take the locks of some steps of one execution, all or none.
+    async def acquire(self, steps: Iterable[Step], within: timedelta, *, used: timedelta = timedelta()) -> None:
+        """Take the locks of some steps of one execution, all or none. A part of ``within`` may be ``used`` already.
 
         Raises:
             ToolBusy: Another saga holds one after ``within``, or this saga has to give way in a deadlock.
@@ -69,7 +72,7 @@ class StepLocks:
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
             return
-        call, left = wanted[0].call, within
+        call, left = wanted[0].call, max(within - used, timedelta())
         workflow.set_signal_handler(ANSWER, self._receive)
         asked: dict[str, str] = {}
         try:
@@ -84,7 +87,8 @@ class StepLocks:
                     until=workflow.now() + left,
                 )
                 asked[shard], self._step_nos[request.id] = request.id, call.step_no
-                answer, left = await self._wait(shard, request, left)
+                answer = await self._wait(shard, request, left)
+                left = answer.left or timedelta()
                 if answer.state != "granted":
                     holder = saga_id_of(answer.behind)
                     workflow.logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, holder)
@@ -118,23 +122,33 @@ class StepLocks:
         release = Release(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
-    async def _wait(self, shard: str, request: Request, within: timedelta) -> tuple[Answer, timedelta]:
-        """Wait up to ``within`` for a lock request to be decided. Return the last answer and the time left."""
+    async def _wait(self, shard: str, request: Request, within: timedelta) -> Answer:
+        """Ask for locks, and wait up to ``within`` for the table's signal. Return the last answer."""
 
         def is_decided() -> bool:
             return self._answers[request.id].state != "waiting"
 
-        self._answers[request.id] = Answer(request=request.id, state="waiting")
-        # Counted and not read from the clock, which a replay may advance differently around a local activity.
-        waited = timedelta()
-        while not is_decided():
+        async def ask() -> Answer:
             self._receive(await _ask(shard, request, self._step_nos[request.id], is_only=len(self._step_nos) == 1))
-            if is_decided() or waited >= within:
-                break
-            pause = min(max(_ASK_AGAIN, waited / 4), within - waited)
-            if not await wait_until(is_decided, within=pause, summary="waits for a lock"):
-                waited += pause
-        return self._answers.pop(request.id), within - waited
+            return self._answers[request.id]
+
+        self._answers[request.id] = Answer(request=request.id, state="waiting")
+        answer = await ask()
+        # By the table's clock, since a replay may advance this workflow's differently around a local activity.
+        left = within if answer.left is None else answer.left
+        if not is_decided() and left > timedelta():
+            timeout = asyncio.create_task(workflow.sleep(left, summary="waits for a lock"))
+            try:
+                waited = timedelta()
+                while not (is_decided() or timeout.done()):
+                    pause = max(_ASK_AGAIN * answer.place, waited / 4)
+                    waited += pause
+                    await wait_until(lambda: is_decided() or timeout.done(), within=pause, summary="checks the holder")
+                    # After the timeout too: the holder may have ended without a release.
+                    answer = answer if is_decided() else await ask()
+            finally:
+                timeout.cancel()
+        return self._answers.pop(request.id)
 
     def _receive(self, answer: Answer) -> None:
         if answer.request in self._answers and self._answers[answer.request].state == "waiting":
@@ -229,16 +243,17 @@ async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: Ste
         if isinstance(value := args.get(name), list | dict):
             raise ToolRefused(f"{name} identifies the action, so it must be a single value")
         values.append(None if value is None else lock_text(value))
+    find = partial(
+        workflow.execute_activity,
+        FIND_ACTION,
+        Action(tool=tool.name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
+        result_type=Earlier,
+        summary=f"was {tool.name} done before?",
+        start_to_close_timeout=timedelta(minutes=1),
+        retry_policy=_RETRIES,
+    )
     try:
-        return await workflow.execute_activity(
-            FIND_ACTION,
-            Action(tool=tool.name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
-            result_type=Earlier,
-            summary=f"was {tool.name} done before?",
-            start_to_close_timeout=timedelta(minutes=1),
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=_RETRIES,
-        )
+        return await despite_late_heartbeats(find)
     except ActivityError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error

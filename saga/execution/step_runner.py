@@ -88,7 +88,7 @@ class StepRunner:
         step.locking = True
         try:
             await workflow.wait_condition(lambda: all(other.outcome for other in sharing))
-            await self._ledger.locks.acquire([step], step.tool.execution.lock_timeout)
+            await self._ledger.locks.acquire([step], step.tool.execution.lock_timeout, used=step.waited_for_locks)
             if step.tool.once_per:
                 await claim_or_repeat(step, self._ledger.steps)
         except ToolRefused as refusal:

@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
+from contextlib import suppress
+from typing import Any, TypeVar
 
 from temporalio import workflow
-from temporalio.client import Client
+from temporalio.client import Client, WithStartWorkflowOperation
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
@@ -22,6 +23,9 @@ SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
 SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
 SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER)
 
+_BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 1.0
+
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
     """Await a request and return its result, or None if Temporal answers NOT_FOUND. Other errors are raised."""
@@ -31,6 +35,33 @@ async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
         return None
+
+
+async def update_shared(
+    client: Client,
+    start: Callable[[], WithStartWorkflowOperation[Any, Any]],
+    update: workflow.UpdateMethodMultiParam[..., ResultT],
+    argument: object,
+) -> ResultT:
+    """Send an idempotent update to a workflow that many sagas share, and start that workflow unless it runs.
+
+    The update is repeated for as long as the workflow is too busy for it, so call this under a timeout. Temporal lets a
+    workflow have ten updates at a time. It also drops those of a workflow task that is to continue as new, if a signal
+    arrives during that task, and reports an "unexpected workflow task failure".
+    """
+    pause = _FIRST_PAUSE
+    while True:
+        operation = start()
+        try:
+            return await client.execute_update_with_start_workflow(update, argument, start_workflow_operation=operation)
+        except RPCError as error:
+            # The operation holds the error too; if that is never retrieved, Python prints a warning.
+            with suppress(RPCError):
+                await operation.workflow_handle()
+            if error.status not in _BUSY:
+                raise
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE)
 
 
 async def bounded_gather(

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Literal
 from zlib import crc32
 
@@ -22,6 +23,7 @@ from temporalio.exceptions import ApplicationErrorCategory as Category
 from temporalio.service import RPCError, RPCStatusCode, ServiceClient
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from countermand.saga.history.requests import update_shared
 from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
 from countermand.saga.model.in_workflow import recorded_answer
@@ -95,7 +97,12 @@ class Release(Frozen):
 
 
 class Answer(Frozen):
-    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``."""
+    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``.
+
+    Attributes:
+        place: Its place among the sagas that wait for that lock, from 1.
+        left: How long it may still wait; None if the table has not answered.
+    """
 
     request: str
     state: Literal["granted", "waiting", "deadlocked"]
@@ -103,6 +110,8 @@ class Answer(Frozen):
     lock: str = ""
     behind: str = ""
     same_user: bool = False
+    place: int = 1
+    left: timedelta | None = None
     wait: Wait | None = None
     holds: tuple[Request, ...] = ()
 
@@ -136,18 +145,22 @@ class LockTable(BaseModel):
         """Grant what is free. Returns the state of every request that was waiting."""
         queues = defaultdict[str, list[Request]](list)
         ahead: dict[tuple[str, str], list[Request]] = {}
+        places: dict[tuple[str, str], int] = {}
         # A saga has one place in a lock's queue. It waits for the first one there, and for the one before it.
         for request in (*self.holds.values(), *self.waiting.values()):
             for name in request.names:
                 if (name, request.owner) not in ahead:
                     ahead[name, request.owner] = queues[name][:1] + queues[name][-1:]
+                    places[name, request.owner] = len(queues[name])
                     queues[name].append(request)
-        return {
-            request.id: self._decide(request, [(n, other) for n in request.names for other in ahead[n, request.owner]])
-            for request in [*self.waiting.values()]
-        }
+        answers: dict[str, Answer] = {}
+        for request in [*self.waiting.values()]:
+            blockers = [(name, other) for name in request.names for other in ahead[name, request.owner]]
+            place = max(places[name, request.owner] for name in request.names)
+            answers[request.id] = self._decide(request, blockers, place)
+        return answers
 
-    def _decide(self, request: Request, blockers: list[tuple[str, Request]]) -> Answer:
+    def _decide(self, request: Request, blockers: list[tuple[str, Request]], place: int) -> Answer:
         if not blockers:
             self.holds[request.id] = self.waiting.pop(request.id)
             return Answer(request=request.id, state="granted", table=self.id)
@@ -157,6 +170,7 @@ class LockTable(BaseModel):
             state="waiting",
             lock=lock,
             behind=first.workflow_id,
+            place=place,
             same_user=first.user == request.user,
             wait=Wait(request.since, request.owner, tuple(sorted({other.owner for _, other in blockers}))),
             holds=tuple({other.id: other for _, other in blockers if other.id in self.holds}.values()),
@@ -216,7 +230,7 @@ class LocksWorkflow:
         self._unconfirmed.discard(request.id)
         table.add(request, workflow.time())
         held = Answer(request=request.id, state="granted", table=table.id)
-        return self._advance(table, asking=request.id).get(request.id, held)
+        return _with_time_left(self._advance(table, asking=request.id).get(request.id, held), request)
 
     @workflow.signal(name=RELEASE_LOCKS)
     def release(self, release: Release) -> None:
@@ -258,6 +272,7 @@ class LocksWorkflow:
         return answers
 
     async def _answer(self, request: Request, answer: Answer) -> None:
+        answer = _with_time_left(answer, request)
         try:
             await workflow.get_external_workflow_handle(request.workflow_id).signal(ANSWER, answer)
         except FailureError:
@@ -267,6 +282,10 @@ class LocksWorkflow:
                 self.release(Release(keys=(request.id,), at=request.at))
         finally:
             self._unconfirmed.discard(request.id)
+
+
+def _with_time_left(answer: Answer, request: Request) -> Answer:
+    return answer.model_copy(update={"left": max(request.until - workflow.now(), timedelta())})
 
 
 def _apply(release: Release, table: LockTable) -> None:
@@ -301,18 +320,17 @@ class LockService:
         ``is_only``: this is the saga's only request, so nobody waits for it, and deadlock detection is skipped.
         """
         client = self._served(activity.client())
+        start = partial(
+            WithStartWorkflowOperation,
+            LocksWorkflow.run,
+            None,
+            id=shard,
+            task_queue=LOCKS,
+            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+            task_timeout=_TASK_TIMEOUT,
+        )
         while True:
-            start = WithStartWorkflowOperation(
-                LocksWorkflow.run,
-                None,
-                id=shard,
-                task_queue=LOCKS,
-                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-                task_timeout=_TASK_TIMEOUT,
-            )
-            answer = await client.execute_update_with_start_workflow(
-                LocksWorkflow.request, request, start_workflow_operation=start
-            )
+            answer: Answer | None = await update_shared(client, start, LocksWorkflow.request, request)
             if answer is None:
                 raise ApplicationError(f"{shard} is starting", category=Category.BENIGN)
             abandoned = [hold for hold in answer.holds if not await holds_locks(activity.client(), hold.workflow_id)]

@@ -13,6 +13,7 @@
     ├── IdempotencyError             use a new key for a new request; nothing was done
     ├── ToolMissing                  load the pack of a tool that a graph or a history names
     ├── TemporalUnreachable          check the server's address, or try again later
+    ├── Overloaded                   try again later, or in another process; nothing was done
     ├── SagaFailed                   final: the saga can only be rolled back now
     └── SagaRolledBack               final: the saga was rolled back; carries its report, and fails a workflow that does
                                      not catch it
@@ -73,6 +74,10 @@ class ToolBusy(ToolRefused):
 
 class NotCalled(ToolRefused):
     """The call has not reached its provider, and is made again when its run is resumed."""
+
+
+class NotStarted(NotCalled):
+    """The call's code has waited too long for a thread or an event loop, and was withdrawn. It is tried again."""
 
 
 class PresumedRefusal(ToolRefused):
@@ -169,6 +174,16 @@ class ToolMissing(CountermandError):
 
 class TemporalUnreachable(CountermandError):
     """Temporal does not respond or rejects the connection; the message names the address."""
+
+
+class Overloaded(CountermandError, RuntimeError):
+    """The process has more runs than it can begin, and has turned this one away before its first effect.
+
+    It is safe to try the run again, also with the same ``idempotency_key``. Answer an HTTP client with 503.
+    """
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"the run was not admitted, because {why}. Nothing was done: try again later")
 
 
 class SagaFailed(CountermandError):

@@ -3,9 +3,15 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from typing import TypeVar
 
 from temporalio import workflow
-from temporalio.exceptions import FailureError
+from temporalio.exceptions import ActivityError, FailureError, TimeoutType
+from temporalio.exceptions import TimeoutError as ActivityTimeout
+
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+
+T = TypeVar("T")
 
 
 def recorded_answer(question: str, *, answer: bool) -> bool:
@@ -43,6 +49,24 @@ async def uninterrupted(work: Awaitable[None]) -> None:
             if waiter is not None:
                 waiter.uncancel()
     task.result()
+
+
+def missed_heartbeat(error: ActivityError) -> bool:
+    """Whether an activity's last attempt was given up for a late heartbeat. Its worker may be dead, or only slow."""
+    return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.HEARTBEAT
+
+
+async def despite_late_heartbeats(execute: Callable[..., Awaitable[T]]) -> T:
+    """Run an idempotent activity so that a dead worker is replaced quickly, and a slow one does not fail it.
+
+    ``execute`` gets the keyword argument ``heartbeat_timeout``. Raises ``ActivityError``.
+    """
+    try:
+        return await execute(heartbeat_timeout=HEARTBEAT_TIMEOUT)
+    except ActivityError as error:
+        if not missed_heartbeat(error) or workflow.cancellation_reason() is not None:
+            raise
+    return await execute(heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT)
 
 
 async def cancel_workflow(workflow_id: str, reason: str) -> None:

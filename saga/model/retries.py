@@ -25,6 +25,12 @@ BUSY_ATTEMPTS = 6
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)
 """A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""
 
+SLOW_HEARTBEAT_TIMEOUT = timedelta(seconds=30)
+"""The heartbeat timeout once the usual one has passed in every attempt: the worker may only be slow."""
+
+ADMISSION_TIMEOUT = timedelta(minutes=10)
+"""How long a run waits by default until its process lets its saga begin."""
+
 LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""
 

@@ -1,7 +1,7 @@
 """Daily limits: one workflow per tenant and day holds the reservations of all purchases, and counts model usage."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from enum import StrEnum
 from operator import not_
@@ -9,16 +9,17 @@ from typing import Self
 
 from pydantic import Field
 from temporalio import activity, workflow
-from temporalio.client import Client, WorkflowHandle
+from temporalio.client import Client, WithStartWorkflowOperation
+from temporalio.common import WorkflowIDConflictPolicy
 
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.requests import if_found, update_shared
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
 from countermand.saga.model.in_workflow import wait_until
-from countermand.saga.model.options import Guarantees
+from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
@@ -111,19 +112,22 @@ class LimitsWorkflow:
         if await wait_until(workflow.info().is_continue_as_new_suggested, within=self._closes - workflow.now()):
             workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
 
-    @workflow.signal(name="countermand.reserve")
-    def reserve(self, wanted: Reservation) -> None:
-        """Reserve, if the limit allows it."""
+    @workflow.update(name="countermand.reserve")
+    def reserve(self, wanted: Reservation) -> ReservationResult:
+        """Reserve, if the limit allows it. A key that is repeated gets its first result."""
         if wanted.key in self._reserved:
-            return
+            return self._reserved[wanted.key]
         reason = self._refusal(wanted)
         place = ReservationState.FULL if reason else ReservationState.HELD
         self._reserved[wanted.key] = ReservationResult(key=wanted.key, place=place, price=wanted.price, reason=reason)
+        return self._reserved[wanted.key]
 
-    @workflow.signal(name="countermand.release")
-    def release(self, key: str) -> None:
-        """Release a reservation. One with the same key that arrives later is refused."""
+    @workflow.update(name="countermand.release")
+    def release(self, key: str) -> ReservationResult | None:
+        """Release a reservation, and return its result from before. One with its key that arrives later is refused."""
+        before = self._reserved.get(key)
         self._reserved[key] = ReservationResult(key=key, place=ReservationState.RELEASED, reason="its saga was undone")
+        return before
 
     @workflow.query(name="countermand.reserved")
     def reserved(self, key: str) -> ReservationResult | None:
@@ -135,14 +139,15 @@ class LimitsWorkflow:
         """The reservations that count against the limit, and are kept by their keys."""
         return tuple(entry for entry in self._reserved.values() if entry.place is ReservationState.HELD)
 
-    @workflow.signal(name="countermand.count_model_use")
-    def count_model_use(self, call: ModelUse) -> None:
-        """Count a model call."""
+    @workflow.update(name="countermand.count_model_use")
+    def count_model_use(self, call: ModelUse) -> Used:
+        """Count a model call, and return the day's total."""
         if call.key not in self._counted:
             self._counted.add(call.key)
             self._used = self._used.plus(call.used)
+        return self._used
 
-    @workflow.signal(name="countermand.restart_model_use")
+    @workflow.update(name="countermand.restart_model_use")
     def restart_model_use(self, _reason: str) -> None:
         """Count model calls from zero again: a person has allowed the budget once more."""
         self._used = Used()
@@ -175,12 +180,7 @@ class LimitsWorkflow:
 
 async def reserve(client: Client, start: LimitsInput, wanted: Reservation, *, task_queue: str) -> ReservationResult:
     """Reserve a purchase against a tenant's daily limit. Repeating a key returns its first result."""
-    handle = await _signal(client, start, "countermand.reserve", wanted, task_queue=task_queue)
-    # A query sees every signal sent before it.
-    result = await handle.query(LimitsWorkflow.reserved, wanted.key)
-    if result is None:
-        raise LookupError(f"reservation {wanted.key}: the limits workflow has not processed it")
-    return result
+    return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.reserve, wanted)
 
 
 async def find_reservation(client: Client, tenant: str, day: date, key: str) -> ReservationResult | None:
@@ -191,33 +191,26 @@ async def find_reservation(client: Client, tenant: str, day: date, key: str) -> 
 
 async def release(client: Client, start: LimitsInput, key: str, *, task_queue: str) -> ReservationResult | None:
     """Release a reservation, and return its result from before."""
-    before = await find_reservation(client, start.tenant, start.day, key)
-    await _signal(client, start, "countermand.release", key, task_queue=task_queue)
-    return before
+    return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.release, key)
 
 
 async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *, task_queue: str) -> Used:
     """Add a model call to a tenant's daily usage, and return the day's total."""
-    handle = await _signal(client, start, "countermand.count_model_use", call, task_queue=task_queue)
-    return await handle.query(LimitsWorkflow.model_use)
+    return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.count_model_use, call)
 
 
 async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: str) -> None:
     """Count a tenant's model calls of a day from zero again."""
-    await _signal(client, start, "countermand.restart_model_use", "approved", task_queue=task_queue)
+    await update_shared(client, _starting(start, task_queue), LimitsWorkflow.restart_model_use, "approved")
 
 
-async def _signal(
-    client: Client, start: LimitsInput, name: str, *args: Frozen | str, task_queue: str
-) -> WorkflowHandle[LimitsWorkflow, None]:
-    """Send a signal to a tenant's day, starting its workflow if needed."""
-    return await client.start_workflow(
+def _starting(start: LimitsInput, task_queue: str) -> Callable[[], WithStartWorkflowOperation[LimitsWorkflow, None]]:
+    return lambda: WithStartWorkflowOperation(
         LimitsWorkflow.run,
         start,
         id=_workflow_id(start.tenant, start.day),
         task_queue=task_queue,
-        start_signal=name,
-        start_signal_args=args,
+        id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
     )
 
 
@@ -282,6 +275,8 @@ reserve_limit = Tool(
     probe=_find_reservation,
     undoes_by_key=True,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    # All purchases of a tenant share one workflow, so a burst has to wait for it.
+    execution=Execution(timeout=timedelta(minutes=1)),
 )
 
 

@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from pydantic import BaseModel, JsonValue
 from temporalio import workflow
@@ -13,7 +13,8 @@ from temporalio.exceptions import ActivityError
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.activity_inputs import OwnsInput, owns_name
 from countermand.saga.model.errors import PolicyRefused
-from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
+from countermand.saga.model.in_workflow import despite_late_heartbeats
+from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import kind_of
@@ -168,16 +169,17 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
     ]
     if not claimed:
         return
+    first_foreign = partial(
+        workflow.execute_activity,
+        owns_name(call.tool),
+        OwnsInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
+        result_type=str,
+        summary=f"may {call.tool.name} use these ids?",
+        start_to_close_timeout=CALL_TIMEOUT,
+        retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
+    )
     try:
-        foreign: str = await workflow.execute_activity(
-            owns_name(call.tool),
-            OwnsInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
-            result_type=str,
-            summary=f"may {call.tool.name} use these ids?",
-            start_to_close_timeout=CALL_TIMEOUT,
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
-        )
+        foreign: str = await despite_late_heartbeats(first_foreign)
     except ActivityError as error:
         saga.check_open()
         # The application's error may describe another user's data.

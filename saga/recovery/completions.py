@@ -16,7 +16,7 @@ from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
 from countermand.saga.execution.activities import heartbeats, result_payload
-from countermand.saga.execution.activity_calls import LateResult
+from countermand.saga.execution.attempts import LateResult
 from countermand.saga.execution.ledger import (
     INVALID,
     NOT_AWAITED,

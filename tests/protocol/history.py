@@ -114,6 +114,7 @@ class _Reader:
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._with_known_part: set[int] = set()
+        self._continued: set[int] = set()
         self._check_failed = False
         self._only_undoes = any(step.call for step in begun.steps)
 
@@ -150,10 +151,21 @@ class _Reader:
             step.no - 1 for step in recorded if step.outcome is Outcome.UNKNOWN and step.result is not None
         }
         reader._with_known_part = {step.no - 1 for step in recorded if step.known_part is not None}
+        reader._continued = _between_attempts(events)
         return reader
 
     async def read(self, event: HistoryEvent) -> None:
         """Read the next event. Raises ``NotAPath``."""
+        if event.event_id in self._continued:
+            self._continue_call(event)
+        else:
+            await self._read(event)
+
+    def _continue_call(self, event: HistoryEvent) -> None:
+        if (step := STEP_ID.match(event.activity_task_scheduled_event_attributes.activity_id)) and int(step["no"]) - 1 in self.effects:
+            self._activities[event.event_id] = ("call", int(step["no"]) - 1)
+
+    async def _read(self, event: HistoryEvent) -> None:
         match event.event_type:
             case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
                 await self._schedule(event)
@@ -284,6 +296,22 @@ async def _answered_with_failure(events: Iterable[HistoryEvent], converter: Data
         elif done.scheduled_event_id in calls:
             failures[calls[done.scheduled_event_id]] = (await decode(converter, done.result, StepOutput)).failure
     return {no for no, failure in failures.items() if failure and failure.kind is CauseKind.REFUSED}
+
+
+def _between_attempts(events: Sequence[HistoryEvent]) -> set[int]:
+    """The ids of the events by which a call gets one more attempt after late heartbeats. The model has one call."""
+    activity_ids: dict[int, str] = {}
+    late: dict[str, int] = {}
+    found: set[int] = set()
+    for event in events:
+        timed_out = event.activity_task_timed_out_event_attributes
+        if timed_out.failure.timeout_failure_info.timeout_type == TimeoutType.TIMEOUT_TYPE_HEARTBEAT:
+            late[activity_ids[timed_out.scheduled_event_id]] = event.event_id
+        elif activity_id := event.activity_task_scheduled_event_attributes.activity_id:
+            activity_ids[event.event_id] = activity_id
+            if activity_id in late and (step := STEP_ID.match(activity_id)) and not step["undo"]:
+                found |= {late.pop(activity_id), event.event_id}
+    return found
 
 
 def _undone_and_not_called(events: Iterable[HistoryEvent]) -> set[int]:

@@ -21,7 +21,7 @@ from pydantic_core import to_json
 from temporalio import activity
 from typing_extensions import override
 
-from countermand.saga.execution.activity_calls import in_thread
+from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from threading import Lock
 from typing import TYPE_CHECKING, Literal, TypeVar, get_type_hints
@@ -18,6 +18,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, ProgrammingError
 from typing_extensions import Unpack
 
+from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.saga.model.tool import ArgsT, ResultT
@@ -121,7 +122,7 @@ class Transactions:
         pool, reason = _pool(self.url()), ""
         for attempt in range(1, _MAX_CONFLICTS + 1):
             try:
-                return await asyncio.to_thread(pool.run, work, self.harmless, writes=writes)
+                return await in_thread(partial(pool.run, work, self.harmless, writes=writes))
             except DBAPIError as error:
                 reason = reason_of(error)
                 if not writes and is_read_only(error):

@@ -27,6 +27,7 @@ from botocore.parsers import ResponseParserError
 from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_pascal
 
+from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.toolset import bound
@@ -126,7 +127,7 @@ async def _answered(operation: str, send: Callable[[], object]) -> object:
         # boto3 has no asynchronous interface. A cancelled call ends in its thread, by the client's timeouts.
         # Its debug messages contain the session token of temporary credentials.
         with without_logs_of("botocore"):
-            return await asyncio.to_thread(send)
+            return await in_thread(send)
     except ClientError as error:
         raise _refused_or_unavailable(operation, error) from None
     except (NoCredentialsError, NoRegionError) as error:

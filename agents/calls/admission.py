@@ -1,0 +1,195 @@
+"""Admission control: a process sends its sagas' requests only as fast as Temporal takes them.
+
+A request needs a *place* from when it is sent until its saga has accepted it. That takes one workflow task, and nothing
+of a provider, a model or a person. If Temporal or the workers fall behind, places stay taken for longer, and requests
+wait here, where that costs nothing and no timeout runs::
+
+    open sagas and rollbacks    o o ------------.
+                                                 >---  [ o o o o ]  --->  Temporal
+    sagas that have not begun   o o o o o o o --'        places
+
+A saga begins only while no open one waits, so a backlog consists of runs that have had no effect. The number of places
+adapts as TCP's congestion window does (RFC 5681): it grows slowly while requests are accepted in time, and shrinks by a
+share when one is late.
+"""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Literal
+
+from temporalio.common import MetricMeter
+
+from countermand.saga.model.errors import Overloaded
+
+MOST_WAITING = 10_000
+"""How many sagas may wait to begin. This bounds the memory that they take."""
+
+_FEWEST_PLACES, _FIRST_PLACES, _MOST_PLACES = 2, 8, 500
+_SHRINKS_TO = 0.8
+
+_IN_TIME = (0.25, 2.0)
+"""A request is in time within three times the latency of the fastest one, but within these seconds in any case."""
+
+_LONGEST_STAY = 5.0
+"""Seconds after which a request loses its place, so that a saga which does not answer can't keep others waiting."""
+
+_RECENT = 10.0
+"""Seconds for which an accepted request shows that Temporal and the workers are up."""
+
+Queue = Literal["open", "new", "lock"]
+"""What a request waits for: a place, as part of an open saga or of a new one; or its turn at a lock."""
+
+
+class Meters:
+    """The metrics of a process's queues. docs/guides/observability.md lists them."""
+
+    def __init__(self, meter: MetricMeter) -> None:
+        self._waiting = meter.create_gauge("countermand_admission_waiting", "Requests that wait, by queue.")
+        self._waits = meter.create_histogram_timedelta("countermand_admission_wait", "How long requests have waited.")
+        self.places = meter.create_gauge("countermand_admission_places", "How many requests may be sent at once.")
+        self.rejections = meter.create_counter("countermand_admission_rejections", "Runs that were turned away.")
+        self._lengths: dict[Queue, int] = {"open": 0, "new": 0, "lock": 0}
+
+    @contextmanager
+    def waiting_in(self, queue: Queue) -> Generator[None]:
+        """Measure a wait."""
+        began = _now()
+        self._add(queue, 1)
+        try:
+            yield
+        finally:
+            self._add(queue, -1)
+            self._waits.record(timedelta(seconds=_now() - began), {"queue": queue})
+
+    def _add(self, queue: Queue, change: int) -> None:
+        self._lengths[queue] += change
+        self._waiting.set(self._lengths[queue], {"queue": queue})
+
+
+class Admission:
+    """The places of one process. Used only on the engine's loop.
+
+    Attributes:
+        patience: How long a new saga may wait.
+        meters: Its metrics. Replace them only before the first request.
+    """
+
+    def __init__(self, patience: timedelta) -> None:
+        self.patience = patience
+        self.meters = Meters(MetricMeter.noop)
+        self._limit = float(_FIRST_PLACES)
+        self._taken = 0
+        self._open = deque[asyncio.Future[None]]()
+        self._new = deque[asyncio.Future[None]]()
+        self._fastest = math.inf
+        # When a request was last accepted, and when the limit has last shrunk.
+        self._accepted_at = self._shrunk_at = -math.inf
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether Temporal is known to be up, but has more requests than it takes in time."""
+        is_up = _now() - self._accepted_at < _RECENT
+        return is_up and bool(self._open or self._new or _now() - self._shrunk_at < _RECENT)
+
+    async def enter(self, *, is_new: bool = False, waited: float = 0) -> "Place":
+        """Wait for a place. The caller must leave it.
+
+        Args:
+            is_new: Whether the request would begin a saga. Only then is the wait limited.
+            waited: The seconds of that limit which its run has already used.
+
+        Raises:
+            Overloaded: The saga has waited too long, or too many others wait.
+        """
+        if self._taken < int(self._limit):
+            self._taken += 1
+            return Place(self)
+        if is_new and len(self._new) >= MOST_WAITING:
+            raise self.turn_away(f"{MOST_WAITING:,} other runs already wait for Temporal")
+        queue = self._new if is_new else self._open
+        turn = asyncio.get_running_loop().create_future()
+        queue.append(turn)
+        try:
+            with self.meters.waiting_in("new" if is_new else "open"):
+                await asyncio.wait([turn], timeout=self.patience.total_seconds() - waited if is_new else None)
+        except asyncio.CancelledError:
+            self.free() if turn.done() else queue.remove(turn)
+            raise
+        if not turn.done():
+            queue.remove(turn)
+            raise self.turn_away(f"it has waited {self.patience.total_seconds():g} s for Temporal")
+        return Place(self)
+
+    def turn_away(self, why: str) -> Overloaded:
+        """Count a run that is not admitted, and return its error."""
+        self.meters.rejections.add(1)
+        return Overloaded(why)
+
+    def free(self) -> None:
+        """Give up a place, and pass all that are free to those who wait."""
+        self._taken -= 1
+        while self._taken < int(self._limit) and (queue := self._open or self._new):
+            self._taken += 1
+            queue.popleft().set_result(None)
+
+    def adapt(self, sent: float, *, is_accepted: bool) -> None:
+        """Adapt the limit to a request that was sent at this time, and is accepted now or has lost its place."""
+        latency = _now() - sent
+        if is_accepted:
+            self._accepted_at = _now()
+            # With the fewest places, the latency is not this process's doing.
+            self._fastest = latency if self._limit == _FEWEST_PLACES else min(self._fastest, latency)
+        least, most = _IN_TIME
+        if latency <= min(max(3 * self._fastest, least), most):
+            is_used_up = self._taken >= int(self._limit)
+            self._limit = min(self._limit + is_used_up / self._limit, _MOST_PLACES)
+        elif sent > self._shrunk_at:
+            # Earlier requests were sent under the old limit, and say nothing about the new one.
+            self._limit = max(self._limit * _SHRINKS_TO, _FEWEST_PLACES)
+            self._shrunk_at = _now()
+        self.meters.places.set(int(self._limit))
+
+
+class Place:
+    """The right to send one request.
+
+    Attributes:
+        is_unused: Whether it is held, and no request has been sent from it.
+    """
+
+    def __init__(self, admission: Admission) -> None:
+        self.is_unused = True
+        self._admission = admission
+        self._is_held = True
+
+    @contextmanager
+    def sending(self) -> Generator[None]:
+        """Surround a request until it is accepted. The place is left afterwards."""
+        self.is_unused = False
+        sent = _now()
+        expiry = asyncio.get_running_loop().call_later(_LONGEST_STAY, self._expire, sent)
+        try:
+            yield
+            self._admission.adapt(sent, is_accepted=True)
+        finally:
+            expiry.cancel()
+            self.leave()
+
+    def leave(self) -> None:
+        """Give the place up, unless that is done."""
+        self.is_unused = False
+        if self._is_held:
+            self._is_held = False
+            self._admission.free()
+
+    def _expire(self, sent: float) -> None:
+        self._admission.adapt(sent, is_accepted=False)
+        self.leave()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

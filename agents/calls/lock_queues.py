@@ -1,0 +1,97 @@
+"""The calls of one process that want the same lock wait here in order, and only the first few ask for it.
+
+A lock lets one saga run at a time, however many Temporal could take. If 500 calls asked at once, the last would reach
+their ``lock_timeout`` although nothing is wrong. Here, only the time counts in which the queue has not moved::
+
+    call 9 arrives      call 3 is made      call 4 is made         the holder hangs           call 9 is refused
+          |-------------------|-------------------|------------------- lock_timeout -------------------|
+
+Only a saga without locks waits here. One that has a lock may be part of a deadlock, which the lock tables must see.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from countermand.agents.calls.admission import Admission
+
+_ASKING = 4
+"""How many calls of a process ask for one lock at a time. More than one, so that the next is ready when it is free."""
+
+
+@dataclass
+class _Queue:
+    """The calls for one lock. ``moved`` is when one of them was last made, by the loop's clock."""
+
+    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_ASKING))
+    calls: int = 0
+    moved: float = 0
+
+
+@dataclass
+class Turn:
+    """A call's way through the queues of its locks.
+
+    Attributes:
+        waited: Its seconds in them.
+        stalled: How much of that counts towards its ``lock_timeout``.
+        has_got_locks: Set by the call, once it was made.
+    """
+
+    waited: float = 0
+    stalled: timedelta = timedelta()
+    has_got_locks: bool = False
+
+
+class LockQueues:
+    """The queues of one process, by the names of their locks. Used only on the engine's loop."""
+
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
+        self._queues: dict[str, _Queue] = {}
+
+    @asynccontextmanager
+    async def turn(self, names: Iterable[str], lock_timeout: timedelta) -> AsyncGenerator[Turn]:
+        """Wait until a call may ask for its locks, and hold its turn while the body sends it.
+
+        The wait also ends when the call's ``lock_timeout``, or the admission's patience, is used up.
+        """
+        turn = Turn()
+        async with AsyncExitStack() as stack:
+            # In one order, so that two calls can't wait for each other.
+            for name in sorted(names):
+                await stack.enter_async_context(self._turn_at(name, turn, lock_timeout))
+            yield turn
+
+    @asynccontextmanager
+    async def _turn_at(self, name: str, turn: Turn, lock_timeout: timedelta) -> AsyncGenerator[None]:
+        queue = self._queues.setdefault(name, _Queue())
+        queue.calls += 1
+        acquiring = asyncio.create_task(queue.turns.acquire())
+        try:
+            with self._admission.meters.waiting_in("lock"):
+                await self._wait(acquiring, queue, turn, lock_timeout)
+            yield
+        finally:
+            if turn.has_got_locks:
+                queue.moved = asyncio.get_running_loop().time()
+            if not acquiring.cancel():
+                queue.turns.release()
+            queue.calls -= 1
+            if not queue.calls:
+                del self._queues[name]
+
+    async def _wait(self, acquiring: asyncio.Task[bool], queue: _Queue, turn: Turn, lock_timeout: timedelta) -> None:
+        loop = asyncio.get_running_loop()
+        arrived = loop.time()
+        may_stall = (lock_timeout - turn.stalled).total_seconds()
+        latest = arrived + self._admission.patience.total_seconds() - turn.waited
+        while not acquiring.done():
+            left = min(max(arrived, queue.moved) + may_stall, latest) - loop.time()
+            if left <= 0:
+                break
+            await asyncio.wait([acquiring], timeout=left)
+        turn.waited += loop.time() - arrived
+        turn.stalled += timedelta(seconds=round(loop.time() - max(arrived, queue.moved), 1))
