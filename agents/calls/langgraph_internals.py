@@ -207,11 +207,15 @@ class Counters:
         """
         # A node with a timeout has a guard around the function that calls its tasks.
         call = self._call if isinstance(self._call, partial) else inspect.getclosurevars(self._call).nonlocals["call"]
+        (own_task,) = call.args
         schedule = call.keywords["schedule_task"]
 
         def schedule_reviewed(parent: object, number: int, called: Any) -> object:  # noqa: ANN401 - a private class
-            runnable: Any = get_runnable_for_task(called.func)
-            return schedule(parent, review(number, runnable.name, runnable.trace_inputs(called.input)), called)
+            # The tasks that it schedules inherit this function for their own.
+            if parent is own_task():
+                runnable: Any = get_runnable_for_task(called.func)
+                number = review(number, runnable.name, runnable.trace_inputs(called.input))
+            return schedule(parent, number, called)
 
         call.keywords["schedule_task"] = schedule_reviewed
 
