@@ -21,8 +21,9 @@ import uuid
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from math import inf
-from typing import Self, cast
+from typing import NamedTuple, Self, cast
 
 from pydantic import BaseModel, JsonValue
 
@@ -57,6 +58,14 @@ class Decision(BaseModel):
     failed_check: str = ""
 
 
+class _Returned(NamedTuple):
+    """A subgraph that has reached its end, and the identities of the calls that it has made since it last started."""
+
+    parent: Position
+    graph: str
+    calls: tuple[str, ...]
+
+
 class _Runs(BaseModel):
     paused: list[str] = []
     shifts: dict[str, int] = {}
@@ -65,7 +74,7 @@ class _Runs(BaseModel):
     replays: bool = False
     misnumbered: dict[str, int] = {}
     requests: dict[str, Request] = {}
-    returned: list[tuple[Position, str]] = []
+    returned: list[_Returned] = []
 
 
 class CallMemo:
@@ -84,6 +93,8 @@ class CallMemo:
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
+        # By subgraph: when each of its calls had last been made, at the time of its start.
+        self._made_before: dict[tuple[Position, str], dict[str, datetime]] = {}
         self._failed_children: set[tuple[Position, Child]] = set()
         self._sent: JsonObject = {}
         self._sent_entries: dict[str, tuple[object, ...]] = {}
@@ -238,23 +249,31 @@ class CallMemo:
         with self._lock:
             for entry in self.entries:
                 entry.drop_holders(is_dead)
-            self._runs.returned = [(parent, graph) for parent, graph in self._runs.returned if parent != position]
+            self._runs.returned = [each for each in self._runs.returned if each.parent != position]
 
     def graph_returned(self, parent: Position, graph: str) -> None:
         """Record that a subgraph has reached its end, while its parent continues."""
         with self._lock:
-            if self._within(parent, graph):
-                self._runs.returned.append((parent, graph))
+            before = self._made_before.pop((parent, graph), {})
+            calls = [
+                entry.identity for entry in self._within(parent, graph) if before.get(entry.identity) != entry.made
+            ]
+            if calls:
+                self._runs.returned.append(_Returned(parent, graph, tuple(calls)))
 
     def graph_started(self, parent: Position, graph: str, step: int) -> None:
-        """Record the first task of a subgraph. If that had returned, its superstep has no stored results.
+        """Record the first task of a subgraph. If that had returned, the results of its last run were not stored.
 
         This is normal with ``durability="exit"``. The tasks alone would not show it if a release has renamed one.
         """
         with self._lock:
-            if (parent, graph) in self._runs.returned:
-                self._runs.returned.remove((parent, graph))
-                self._release_from(parent, graph, step)
+            entries = self._within(parent, graph)
+            self._made_before[parent, graph] = {entry.identity: entry.made for entry in entries}
+            for returned in [each for each in self._runs.returned if (each.parent, each.graph) == (parent, graph)]:
+                self._runs.returned.remove(returned)
+                for entry in entries:
+                    if entry.identity in returned.calls:
+                        entry.release(partial(_is_from_step, parent=parent, graph=graph, step=step))
 
     def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
         """Release the calls of the children that a task has left behind. Their stored results still hold them."""
@@ -381,7 +400,8 @@ class CallMemo:
         """Release the calls that ``graph`` made after superstep ``step``, since the run has none of their results."""
         self.unfinished.dismiss_waiting(graph)
         with self._lock:
-            self._release_from((), graph, step + 1)
+            for entry in self.entries:
+                entry.release(partial(_is_from_step, parent=(), graph=graph, step=step + 1))
 
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
@@ -524,10 +544,6 @@ class CallMemo:
         self.entries.append(entry)
         return entry
 
-    def _release_from(self, parent: Position, graph: str, step: int) -> None:
-        for entry in self.entries:
-            entry.release(lambda made_at: is_within(made_at, parent, graph) and made_at[len(parent)].step >= step)
-
     def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
         depth = len(parent)
         late = (each for each in self.entries if len(each.position) > depth and each.position[depth].step >= from_step)
@@ -562,6 +578,11 @@ def _is_replaced(made_at: Position, *, by: Position) -> bool:
     if level == task:
         return not below or below[0].graph.startswith(DETACHED)
     return level.step > task.step or level.handles(task)
+
+
+def _is_from_step(made_at: Position, *, parent: Position, graph: str, step: int) -> bool:
+    """Whether a task belongs to this superstep of a graph, or to a later one."""
+    return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step
 
 
 def _is_handled(made_at: Position, *, by: Position) -> bool:
