@@ -55,6 +55,21 @@ COMMITTED = {
     "a fork pauses in its first superstep": Case(
         entrypoint(1, graph(2, node(3, call(4), call(5, "mail")))), User(sequel="replay", on_fork="undo")
     ),
+    "a subagent that has returned goes on again from its pause, with the stored result of a sibling": Case(
+        entrypoint(
+            1,
+            agent(2, turn(3, call(4), delegate(5, call(6, "pay")))),
+            graph(7, node(8, ask(9), replace(call(10), item="item4"))),
+        ),
+        User(durability="exit"),
+    ),
+    "a handler goes on in place of a node that a breakpoint has stopped": Case(
+        graph(1, graph(2, node(3, Option.HANDLER, graph(4, node(5, Option.BREAKPOINT, call(6, "mail")))))),
+        faults=error("after 6"),
+    ),
+    "a retry runs a task within a task": Case(
+        graph(1, node(2, Option.RETRY, task(3, task(4, call(5))))), faults=error("after 3")
+    ),
     "a retried node asks between two subgraphs": Case(
         graph(1, node(2, Option.RETRY, graph(3, node(4, call(5))), ask(6), graph(7, node(8, call(9))))),
         faults=error("before 6"),
