@@ -58,7 +58,7 @@ async def per_second(request: Callable[[int], Awaitable[object]], times: int) ->
         try:
             await request(number)
         except RPCError:
-            # A workflow was busy, or was starting a new history. A saga's activity asks again, too.
+            # A lock workflow was busy, or was starting a new history. A saga's activity asks again, too.
             await until_answered(number)
 
     async def client() -> None:

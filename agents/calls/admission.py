@@ -45,7 +45,7 @@ Queue = Literal["open", "new", "lock"]
 
 
 class Meters:
-    """The metrics of a process's queues. docs/guides/observability.md lists them."""
+    """The metrics of a process's queues. docs/guides/telemetry.md lists them."""
 
     def __init__(self, meter: MetricMeter) -> None:
         self._waiting = meter.create_gauge("countermand_admission_waiting", "Requests that wait, by queue.")
@@ -53,6 +53,8 @@ class Meters:
         self.places = meter.create_gauge("countermand_admission_places", "How many requests may be sent at once.")
         self.rejections = meter.create_counter("countermand_admission_rejections", "Runs that were turned away.")
         self._lengths: dict[Queue, int] = {"open": 0, "new": 0, "lock": 0}
+        # Prometheus sees no increase in the first sample of a counter.
+        self.rejections.add(0)
 
     @contextmanager
     def waiting_in(self, queue: Queue) -> Generator[None]:
@@ -105,24 +107,31 @@ class Admission:
         Raises:
             Overloaded: The saga has waited too long, or too many others wait.
         """
-        if self._taken < int(self._limit):
-            self._taken += 1
-            return Place(self)
         if is_new and len(self._new) >= MOST_WAITING:
             raise self.turn_away(f"{MOST_WAITING:,} other runs already wait for Temporal")
-        queue = self._new if is_new else self._open
+        with self.meters.waiting_in("new" if is_new else "open"):
+            if self._taken < int(self._limit):
+                self._taken += 1
+            elif is_new:
+                await self._wait_in(self._new, at_most=self.patience.total_seconds() - waited)
+            else:
+                await self._wait_in(self._open)
+        return Place(self)
+
+    async def _wait_in(self, queue: deque[asyncio.Future[None]], at_most: float | None = None) -> None:
         turn = asyncio.get_running_loop().create_future()
         queue.append(turn)
         try:
-            with self.meters.waiting_in("new" if is_new else "open"):
-                await asyncio.wait([turn], timeout=self.patience.total_seconds() - waited if is_new else None)
+            await asyncio.wait([turn], timeout=at_most)
         except asyncio.CancelledError:
-            self.free() if turn.done() else queue.remove(turn)
+            if turn.done():
+                self.free()
             raise
+        finally:
+            if not turn.done():
+                queue.remove(turn)
         if not turn.done():
-            queue.remove(turn)
             raise self.turn_away(f"it has waited {self.patience.total_seconds():g} s for Temporal")
-        return Place(self)
 
     def turn_away(self, why: str) -> Overloaded:
         """Count a run that is not admitted, and return its error."""

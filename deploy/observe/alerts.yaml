@@ -32,3 +32,12 @@ groups:
           sum(rate(countermand_sagas_total{state!="committed"}[15m])) / sum(rate(countermand_sagas_total[15m])) > 0.2
         annotations:
           summary: "Over 20 % of sagas are rolled back"
+      - alert: RunsWait
+        expr: countermand_admission_waiting{queue="new"} > 0
+        for: 2m
+        annotations:
+          summary: "Runs have waited for Temporal for two minutes: add workers, or give Temporal more resources"
+      - alert: RunsTurnedAway
+        expr: increase(countermand_admission_rejections_total[10m]) > 0
+        annotations:
+          summary: "A process is overloaded, and turns runs away before their first effect"

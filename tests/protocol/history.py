@@ -162,7 +162,9 @@ class _Reader:
             await self._read(event)
 
     def _continue_call(self, event: HistoryEvent) -> None:
-        if (step := STEP_ID.match(event.activity_task_scheduled_event_attributes.activity_id)) and int(step["no"]) - 1 in self.effects:
+        if (step := STEP_ID.match(event.activity_task_scheduled_event_attributes.activity_id)) and int(
+            step["no"]
+        ) - 1 in self.effects:
             self._activities[event.event_id] = ("call", int(step["no"]) - 1)
 
     async def _read(self, event: HistoryEvent) -> None:

@@ -8,7 +8,7 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
-from countermand import SagaState
+from countermand import Countermand, SagaState
 from countermand.cli.options.listening import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
@@ -17,6 +17,7 @@ from countermand.saga.recovery.janitor import JANITOR, Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.own_graphs import NO_REDIS, Desk, settings_for
 from tests.support.toolset import SHARED
 
 ROOT = Path(__file__).parents[3]
@@ -53,8 +54,22 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
     assert {name for name in {*documented, *alerting} if name not in served} <= {"countermand_model_cost_micros_total"}
 
 
+async def test_an_application_reports_its_queues(temporal_local: Client, tmp_path: Path) -> None:
+    with listen() as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    settings = settings_for(temporal_local, tmp_path).model_copy(update={"redis_url": NO_REDIS})
+
+    async with Countermand(metrics=address, settings=settings) as sagas, httpx2.AsyncClient() as http:
+        async with sagas.transaction():
+            await Desk().book.ainvoke({"what": "seat"})
+        served = (await http.get(f"http://{address}/metrics")).text
+
+    assert re.search(r'countermand_admission_wait_seconds_count\{.*queue="new".*\} 1\n', served)
+    assert re.search(r"countermand_admission_rejections_total\{.*\} 0\n", served)
+
+
 def test_an_unusable_address_is_an_error() -> None:
-    with pytest.raises(MetricsUnavailable, match="--metrics nowhere: "):
+    with pytest.raises(MetricsUnavailable, match="metrics at nowhere "):
         create_runtime(metrics="nowhere")
     with listen() as used, pytest.raises(MetricsUnavailable, match="use a free host:port"):
         create_runtime(metrics=f"127.0.0.1:{used.getsockname()[1]}")

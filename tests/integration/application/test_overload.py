@@ -1,0 +1,157 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false
+"""Load changes only latency: runs wait for Temporal, for a lock and for a thread, and no healthy one fails.
+
+``benchmarks/overload.py`` has the full sizes.
+"""
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from countermand import (
+    Cost,
+    Countermand,
+    Execution,
+    Limit,
+    Limits,
+    Money,
+    Overloaded,
+    Policy,
+    Principal,
+    ToolRefused,
+    compensable,
+)
+from tests.support.own_graphs import Desk, simulated_settings
+
+DEADLINE = 30
+MORE_THAN_A_LOOPS_THREADS = 33
+
+
+async def buy(sagas: Countermand, tool: Any, what: str, **options: Any) -> None:
+    async with sagas.transaction(**options):
+        await tool.ainvoke({"what": what})
+
+
+async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[object]:
+    return await asyncio.gather(*(run(f"seat {number:03}") for number in range(count)), return_exceptions=True)
+
+
+async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
+    desk = Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    principal = Principal(tenant=f"burst-{time.time_ns()}")
+    policy = Policy(limits=Limits(day=Limit(count=25)))
+
+    endings = await at_once(30, lambda what: buy(sagas, desk.book, what, policy=policy, principal=principal))
+
+    assert len(desk.booked) == endings.count(None) == 25
+    assert all("limit of 25 purchases" in str(ending) for ending in endings if ending)
+
+
+async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves(sagas: Countermand) -> None:
+    """Together they hold the lock for longer than their ``lock_timeout``."""
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, locks="stock of the burst", execution=Execution(lock_timeout=timedelta(seconds=4)))
+    async def book(what: str) -> dict[str, int]:
+        await asyncio.wait([asyncio.Future[None]()], timeout=0.15)
+        return desk.reserve(what)
+
+    assert await at_once(40, lambda what: buy(sagas, book, what)) == [None] * 40
+    assert max(abs(desk.made.index(what) - place) for place, what in enumerate(desk.booked)) < 10
+
+
+async def test_all_calls_for_a_lock_that_is_kept_are_refused_after_one_timeout(sagas: Countermand) -> None:
+    desk = Desk(locks="kept stock", execution=Execution(lock_timeout=timedelta(seconds=2)))
+
+    async with sagas.transaction():
+        await desk.book.ainvoke({"what": "all"})
+        burst = asyncio.create_task(at_once(60, lambda what: buy(sagas, desk.book, what)), context=Context())
+        # Four at a time, they would take 30 seconds.
+        endings = await asyncio.wait_for(burst, 20)
+
+    assert all("still in use by another saga after 2 s" in str(ending) for ending in endings)
+    assert desk.made == ["all"]
+
+
+async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_path: Path) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(settings=impatient) as sagas:
+        endings = await at_once(60, lambda what: buy(sagas, desk.book, what))
+        turned_away = [number for number, ending in enumerate(endings) if isinstance(ending, Overloaded)]
+        assert turned_away
+        assert len(desk.made) == endings.count(None) == 60 - len(turned_away)
+
+        await buy(sagas, desk.book, f"seat {turned_away[0]:03}")
+
+    assert desk.made.count(f"seat {turned_away[0]:03}") == 1
+
+
+async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_of_the_application(
+    sagas: Countermand,
+) -> None:
+    desk = Desk()
+    all_are_calling = threading.Barrier(MORE_THAN_A_LOOPS_THREADS)
+
+    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=DEADLINE)))
+    def book(what: str) -> dict[str, int]:
+        all_are_calling.wait(DEADLINE)
+        return desk.reserve(what)
+
+    await at_once(MORE_THAN_A_LOOPS_THREADS, lambda what: buy(sagas, book, what))
+
+    assert len(desk.booked) == MORE_THAN_A_LOOPS_THREADS
+
+
+async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
+    hanging, priced = Desk(), Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    all_hang = threading.Barrier(MORE_THAN_A_LOOPS_THREADS + 1)
+    recovered = threading.Event()
+
+    def cancel(result: dict[str, int]) -> None:
+        all_hang.wait(DEADLINE)
+        recovered.wait(DEADLINE)
+        hanging.cancel(result)
+
+    @compensable(undo=cancel, execution=Execution(timeout=timedelta(seconds=2 * DEADLINE)))
+    async def hold(what: str) -> dict[str, int]:
+        return hanging.reserve(what)
+
+    async def roll_back(what: str) -> None:
+        async with sagas.transaction():
+            await hold.ainvoke({"what": what})
+            raise ToolRefused("no")
+
+    rollbacks = asyncio.create_task(at_once(MORE_THAN_A_LOOPS_THREADS, roll_back))
+    await asyncio.to_thread(all_hang.wait, DEADLINE)
+    await buy(sagas, priced.book, "room", policy=Policy(limits=Limits(saga=Limit(count=1))))
+    undone_meanwhile = [*hanging.cancelled]
+    recovered.set()
+    await rollbacks
+
+    assert (priced.booked, undone_meanwhile, hanging.booked) == (["room"], [], [])
+
+
+async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) -> None:
+    """The application's loop is busy for longer than the timeout, from when the call is sent."""
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=0.5)))
+    async def book(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    async def keep_busy() -> None:
+        while not sagas.activities.handoffs:  # noqa: ASYNC110 - it must not miss the moment
+            await asyncio.sleep(0)
+        threading.Event().wait(1.5)
+
+    await asyncio.gather(buy(sagas, book, "seat"), keep_busy())
+
+    assert desk.booked == ["seat"]
