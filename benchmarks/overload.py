@@ -136,14 +136,22 @@ async def show_progress(runs: int) -> None:
         print(f"{time.monotonic() - began:4.0f} s: {len(SOLD)} of {runs} writes", file=sys.stderr)
 
 
+@contextmanager
+def busy_process() -> Generator[None]:
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as spinning:
+        try:
+            yield
+        finally:
+            spinning.kill()
+
+
 async def measure(folder: Path, scenario: str, runs: int, busy: int) -> dict[str, object]:
     async with application(folder) as (sagas, _):
         if scenario == "hanging":
             return await beside_hanging_undos(sagas, runs)
         with ExitStack() as stack:
             for _ in range(busy):
-                spinning = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
-                stack.callback(spinning.kill)
+                stack.enter_context(busy_process())
             stack.callback(asyncio.create_task(show_progress(runs)).cancel)
             began = time.monotonic()
             endings = await all_at_once(scenario, sagas, runs)

@@ -3,7 +3,7 @@
 Blocking code runs in a pool that belongs to its function. So a provider that hangs can use up only the threads of its
 own tools, and none of those that the application or Countermand itself needs.
 
-The time limit of a call is for its provider. It stands still while the tool's code waits for a thread, or for the
+The time limit of a call is for its provider. It does not run while the tool's code waits for a thread, or for the
 application's busy event loop::
 
     the activity starts          the tool's code starts                  no answer

@@ -29,7 +29,7 @@ LOCK = "lock:"
 _ASK_AGAIN = timedelta(seconds=2)
 """After this time, the first waiter checks that the holder still exists. The second waits twice as long, and so on.
 
-So a queue that moves gets no such requests, and one that stands still gets about as many as its first waiter sends.
+So a queue that moves gets no such requests, and one that stalls gets about as many as its first waiter sends.
 """
 
 _REQUEST_TIMEOUT = timedelta(seconds=10)

@@ -15,7 +15,8 @@ ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
         Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin Execution Failed Frozen Guarantees
-        IdempotencyError KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring PartlyDone Pending Plan
+        IdempotencyError KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring Overloaded PartlyDone
+        Pending Plan
         PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Settings StepContext Team ToolRefused
         ToolUnavailable Toolset TransactionBlock Trust Undone abort_transaction callback_url compensable irreversible
         read_only transaction

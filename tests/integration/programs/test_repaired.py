@@ -55,7 +55,7 @@ COMMITTED = {
     "a fork pauses in its first superstep": Case(
         entrypoint(1, graph(2, node(3, call(4), call(5, "mail")))), User(sequel="replay", on_fork="undo")
     ),
-    "a subagent that has returned goes on again from its pause, with the stored result of a sibling": Case(
+    "a subagent that has returned continues again from its pause, with the stored result of a sibling": Case(
         entrypoint(
             1,
             agent(2, turn(3, call(4), delegate(5, call(6, "pay")))),
@@ -63,7 +63,7 @@ COMMITTED = {
         ),
         User(durability="exit"),
     ),
-    "a handler goes on in place of a node that a breakpoint has stopped": Case(
+    "a handler continues in place of a node that a breakpoint has stopped": Case(
         graph(1, graph(2, node(3, Option.HANDLER, graph(4, node(5, Option.BREAKPOINT, call(6, "mail")))))),
         faults=error("after 6"),
     ),
