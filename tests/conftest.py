@@ -65,7 +65,7 @@ def pytest_sessionstart() -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Choose the tests of ``make test``. The first test of an integration file shows the behaviour that it is about."""
     tier = item.path.relative_to(Path(__file__).parent).parts[0]
-    if tier == "unit" or (tier == "integration" and _is_first_of_file(item)):
+    if tier == "unit" or (tier == "integration" and _is_first_of_file(item) and not item.get_closest_marker("slow")):
         item.add_marker(pytest.mark.smoke)
 
 

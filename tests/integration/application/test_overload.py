@@ -14,6 +14,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from countermand import (
     Cost,
     Countermand,
@@ -42,6 +44,7 @@ async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[o
     return await asyncio.gather(*(run(f"seat {number:03}") for number in range(count)), return_exceptions=True)
 
 
+@pytest.mark.slow
 async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
     desk = Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
     principal = Principal(tenant=f"burst-{time.time_ns()}")
@@ -94,6 +97,7 @@ async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_pa
     assert desk.made.count(f"seat {turned_away[0]:03}") == 1
 
 
+@pytest.mark.smoke
 async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_of_the_application(
     sagas: Countermand,
 ) -> None:

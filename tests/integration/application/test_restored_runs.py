@@ -21,6 +21,7 @@ from tests.support.own_graphs import GO, THREAD, Desk, Obedient, chain, settings
 from tests.support.servers.namespaces import new_namespace
 
 
+@pytest.mark.slow
 async def test_neither_continues_a_held_saga(temporal_local: Client, tmp_path: Path, desk: Desk) -> None:
     isolated = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_search_attributes(isolated)

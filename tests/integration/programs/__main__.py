@@ -17,6 +17,7 @@ from countermand.testing import isolated
 from tests.integration.programs.generate import generate
 from tests.integration.programs.judge import VIOLATIONS, Outcome, PlainOutcome, judge, judge_plain
 from tests.integration.programs.shrink import shrink
+from tests.integration.programs.world import DECLARED
 from tests.support import overhead
 from tests.support.own_graphs import simulated_settings
 
@@ -41,6 +42,7 @@ def _application(*, real: bool) -> Generator[Countermand]:
     gc.freeze()
     with TemporaryDirectory() as folder:
         sagas = Countermand(name="programs", settings=simulated_settings(Path(folder)))
+        sagas.add(*DECLARED.values())
         with isolated(sagas) if real else sagas:
             yield sagas
 

@@ -13,17 +13,13 @@ from tests.support.own_graphs import NO_REDIS, settings_for, simulated_settings
 @pytest.fixture(scope="session")
 def simulated(tmp_path_factory: pytest.TempPathFactory) -> Generator[Countermand]:
     with Countermand(name="programs", settings=simulated_settings(tmp_path_factory.mktemp("state"))) as sagas:
-        yield _with_tools(sagas)
+        sagas.add(*DECLARED.values())
+        yield sagas
 
 
 @pytest.fixture(scope="session")
 def real(temporal_local: Client, tmp_path_factory: pytest.TempPathFactory) -> Generator[Countermand]:
     settings = settings_for(temporal_local, tmp_path_factory.mktemp("state"))
     with Countermand(name="programs", settings=settings.model_copy(update={"redis_url": NO_REDIS})) as sagas:
-        yield _with_tools(sagas)
-
-
-def _with_tools(sagas: Countermand) -> Countermand:
-    """Other modules of the tests have tools with the same names."""
-    sagas.add(*DECLARED.values())  # pyright: ignore[reportArgumentType] - they are declared
-    return sagas
+        sagas.add(*DECLARED.values())
+        yield sagas

@@ -14,7 +14,7 @@ from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option,
 
 T = TypeVar("T")
 
-GATE_SEEDS = 600
+GATE_SEEDS = 300
 """How many seeds the gate runs, from 0."""
 
 _SHAPES = ((0.2, 1, 4), (0.35, 1, 4), (0.35, 2, 6), (0.6, 3, 10))

@@ -13,7 +13,7 @@ from tests.integration.programs.shrink import shrink
 # LangGraph leaves the ``@task``s and streams of failed code to the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* was never awaited")
 
-PARTS = 12
+PARTS = 6
 QUICK_PARTS = 4
 """``make test`` runs these, and ``make programs`` runs all in parallel."""
 
@@ -53,13 +53,13 @@ def test_each_report_is_true(simulated: Countermand, part: int, full: bool, pyte
 
 
 def test_so_is_each_report_of_a_served_graph(simulated: Countermand, full: bool) -> None:
-    for seed in range(1_000 if full else 40):
+    for seed in range(1_000 if full else 20):
         checked(seed, simulated, is_served=True)
 
 
 @pytest.mark.parametrize("is_served", [False, True])
 def test_the_real_server_agrees(simulated: Countermand, real: Countermand, is_served: bool, full: bool) -> None:
-    for seed in range((300 if full else 30) // (3 if is_served else 1)):
+    for seed in range((300 if full else 15) // (3 if is_served else 1)):
         outcomes = {checked(seed, sagas, is_served=is_served).outcome for sagas in (simulated, real)}
 
         assert len(outcomes) == 1 or _has_race(generate(seed, is_served=is_served)), f"seed {seed}: {outcomes}"

@@ -8,7 +8,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.types import interrupt
@@ -163,40 +163,39 @@ def _release(account: str, result: str) -> None:
     World.by_account[account].undo(result)
 
 
-@compensable(undo=_cancel, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
-def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
-    """The only tool whose provider takes a key."""
-    return _call("book", account, item, step, idempotency_key)
+def _declared() -> dict[Tool, BaseTool]:
+    """At the top level, they would be found by the applications of other tests, which have tools of these names."""
 
+    @compensable(undo=_cancel, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
+        """The only tool whose provider takes a key."""
+        return _call("book", account, item, step, idempotency_key)
 
-def _hold(account: str, item: str, step: StepContext) -> str:
-    """A tool that is async in an async program, where a cancellation could cut it off."""
-    return _call("hold", account, item, step)
+    def _hold(account: str, item: str, step: StepContext) -> str:
+        """A tool that is async in an async program, where a cancellation could cut it off."""
+        return _call("hold", account, item, step)
 
+    async def _ahold(account: str, item: str, step: StepContext) -> str:
+        return await _acall("hold", account, item, step)
 
-async def _ahold(account: str, item: str, step: StepContext) -> str:
-    return await _acall("hold", account, item, step)
+    hold = compensable(undo=_release)(StructuredTool.from_function(_hold, _ahold, "hold"))
 
+    @compensable(undo=_release, approval="always")
+    def pay(account: str, item: str, step: StepContext) -> str:
+        """A tool that needs an approval."""
+        return _call("pay", account, item, step)
 
-hold = compensable(undo=_release)(StructuredTool.from_function(_hold, _ahold, "hold"))
+    @irreversible(approval="never")
+    def mail(account: str, item: str, step: StepContext) -> str:
+        """A tool that can't be undone."""
+        return _call("mail", account, item, step)
 
+    @irreversible(approval="never", outbox=True)
+    def notify(account: str, item: str, step: StepContext) -> str:
+        """A tool whose calls wait for the commit."""
+        return _call("notify", account, item, step)
 
-@compensable(undo=_release, approval="always")
-def pay(account: str, item: str, step: StepContext) -> str:
-    """A tool that needs an approval."""
-    return _call("pay", account, item, step)
-
-
-@irreversible(approval="never")
-def mail(account: str, item: str, step: StepContext) -> str:
-    """A tool that can't be undone."""
-    return _call("mail", account, item, step)
-
-
-@irreversible(approval="never", outbox=True)
-def notify(account: str, item: str, step: StepContext) -> str:
-    """A tool whose calls wait for the commit."""
-    return _call("notify", account, item, step)
+    return {"book": book, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
 
 
 def _undeclared(name: Tool) -> BaseTool:
@@ -211,6 +210,6 @@ def _undeclared(name: Tool) -> BaseTool:
     return StructuredTool.from_function(call, acall if name == "hold" else None, name, "A tool without Countermand.")
 
 
-DECLARED: dict[Tool, BaseTool] = {"book": book, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
+DECLARED: dict[Tool, Any] = _declared()
 UNDECLARED: dict[Tool, BaseTool] = {name: _undeclared(name) for name in DECLARED}
 """The same tools for plain LangGraph, which has no keys to give them."""

@@ -19,7 +19,7 @@ PARTS = 8
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_simulated_saga_ends_whole(part: int, full: bool, pytestconfig: pytest.Config) -> None:
-    count = (100_000 if full else 400) // PARTS
+    count = (100_000 if full else 160) // PARTS
     first = int(str(pytestconfig.getoption("--hypothesis-seed"))) + part * count
     for seed in range(first, first + count):
         simulate(seed)
@@ -32,11 +32,11 @@ def test_no_irreversible_step_is_called_after_a_cancel() -> None:
         run(plan, Faults(Random(0)), cancelled_after=milliseconds / 1000)  # noqa: S311 - not a secret
 
 
-def test_no_request_that_lands_after_its_error_remains() -> None:
+def test_no_request_that_lands_after_its_error_remains(full: bool) -> None:
     """With every kind of provider; among all faults, the sample rarely has enough late requests in a row."""
     for tool in (tool for tool in REVERSIBLE if tool.undo):
         plan = Plan(steps=(PlannedStep(tool=tool.name), *[PlannedStep(tool="sim_look_up")] * 3))
-        for seed in range(12):
+        for seed in range(12 if full else 4):
             run(plan, Faults(Random(seed), requests=0.6, kinds=("late",)), cancelled_after=None if seed % 2 else 5)  # noqa: S311 - not a secret
 
 

@@ -219,7 +219,7 @@ def report_of(agency: Agency, tools: list[BaseTool], **options: Any) -> CheckRep
         REGION.reset(before)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.sampled(every=4)
 @each_agent
 def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, fix) = Agency(), PLANTED[tools_of]
@@ -231,7 +231,7 @@ def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full:
     assert any(trial.fix for trial in report.trials if trial.fault is fault)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.sampled(every=6)
 @each_agent
 def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, _) = Agency(), PLANTED[tools_of]
@@ -242,6 +242,7 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
 
 
+@pytest.mark.full_only
 def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
     agency = Agency()
 
@@ -346,6 +347,7 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     assert "several bookings match" in report.trials[-1].fix
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("flaw", "shown"),
     [

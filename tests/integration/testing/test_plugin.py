@@ -42,6 +42,7 @@ import app
 from countermand import CountermandError, PlannedStep
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeat", [1, 2])
 def test_sync(sagas, repeat):
     assert (sagas, app.order()) == (app.sagas, ["flight"])
@@ -129,6 +130,7 @@ def test_an_unrelated_test_pays_nothing_and_needs_no_async_plugin(tmp_path: Path
     assert "1 passed" in run_pytest(tmp_path, UNRELATED, "-pno:asyncio", "-pno:langsmith_plugin")
 
 
+@pytest.mark.smoke
 async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
     production: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

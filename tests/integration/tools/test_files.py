@@ -103,6 +103,7 @@ def in_another_process(root: Path, code: str) -> int:
     return subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=False).returncode
 
 
+@pytest.mark.slow
 def test_parallel_calls_on_one_file_are_undone(sagas: Countermand, root: Path) -> None:
     before, write = hashes(root), writer(root)
 
@@ -206,6 +207,7 @@ def test_a_call_has_one_effect_and_another_process_undoes_it_for_good(root: Path
     assert {path.name for path in (Settings().state_folder / "files").glob("*/*")} == {"record"}
 
 
+@pytest.mark.smoke
 def test_a_call_that_arrives_after_its_undo_is_refused(root: Path) -> None:
     before, step = hashes(root), Step(root)
 
@@ -259,6 +261,7 @@ def test_a_new_folder_stays_if_it_has_the_files_of_others(root: Path) -> None:
     assert (step.undo(), hashes(root).keys()) == (True, {"a", "new", "new/mine"})
 
 
+@pytest.mark.full_only
 @pytest.mark.parametrize(("spare_days", "kept"), [(29, True), (32, False)])
 def test_copies_expire_after_their_saga_and_then_the_undo_fails(root: Path, spare_days: int, *, kept: bool) -> None:
     before, step, settings = hashes(root), Step(root), Settings()

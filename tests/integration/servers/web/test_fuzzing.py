@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from urllib.parse import quote
 
+import pytest
 from pydantic import JsonValue
 
 from countermand.agents.conversation.workflow import ChatSession
@@ -29,6 +30,7 @@ def damaged(value: JsonValue) -> Iterator[JsonValue]:
         yield from ([changed] for changed in damaged(value[0]))
 
 
+@pytest.mark.slow
 async def test_damaged_requests(shop: Shop, full: bool) -> None:
     saga = await shop.say("fuzz", "hello")
     session = saga.partition("/")[0]

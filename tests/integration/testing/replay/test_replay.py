@@ -170,6 +170,7 @@ async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, 
     assert (turn.saga.state, shop.log) == ("compensated", [])
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("status", "ending"), [(409, "compensated"), (503, "needs_attention")])
 async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, status: int, ending: str) -> None:
     @compensable(undo=lambda: None, refusals=(httpx.HTTPStatusError,))
@@ -192,6 +193,7 @@ async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, 
     assert "hidden-by-the-wrapper" not in path.read_text()
 
 
+@pytest.mark.full_only
 async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Countermand, shop: Shop) -> None:
     broken, repaired = agent_of(sagas, shop, refusals=()), agent_of(sagas, shop)
     path = await recorded(sagas, broken, "book:flight book:car")
@@ -210,7 +212,7 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
         replay_bundle(broken, path, ending="compensated")
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("items", "difference"),
     [
@@ -239,6 +241,7 @@ async def test_a_difference_is_shown_at_its_step(
         replay_bundle(graph, path)
 
 
+@pytest.mark.full_only
 async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Countermand, shop: Shop) -> None:
     (search, _, book, _), model, searches = shop.tools(), Model(shop=shop, cache=False), ["flight", "hotel"]
 

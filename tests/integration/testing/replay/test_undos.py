@@ -12,6 +12,7 @@ from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import Desk
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("kind", "served"), [("typed", False), ("typed", True), ("plain", True)])
 async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *, served: bool) -> None:
@@ -32,7 +33,7 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
     assert (agency.requests, agency.rows) == (6, booked)
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("kind", "sold_out", "bug", "problem"),
     [
@@ -68,6 +69,7 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
         replay_bundle(graph, path, real=["book"], state=Agency().state)
 
 
+@pytest.mark.full_only
 @pytest.mark.parametrize("kind", ["lost-answer", "failing-undo"])
 async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Countermand, kind: str) -> None:
     agency = Agency()

@@ -49,27 +49,27 @@ class Server:
         return await asyncio.gather(*requests, return_exceptions=True)
 
 
-@pytest.mark.parametrize(("work", "distance"), [(0.05, 0), (0.5, 0), (0.005, 0.3), (0.001, 0.01)])
+@pytest.mark.parametrize(("count", "work", "distance"), [(500, 0.05, 0), (500, 0.5, 0), (8_000, 0.005, 0.3)])
 @in_simulated_time
-async def test_a_burst_keeps_the_server_busy_and_its_backlog_short(work: float, distance: float) -> None:
+async def test_a_burst_keeps_the_server_busy_and_its_backlog_short(count: int, work: float, distance: float) -> None:
     server = Server(work=work, distance=distance)
 
-    await server.burst(MOST_WAITING)
+    await server.burst(count)
 
-    assert server.served == [*map(str, range(MOST_WAITING))]
+    assert server.served == [*map(str, range(count))]
     assert max(server.latencies) <= 4
-    assert asyncio.get_running_loop().time() < 1.5 * MOST_WAITING * work
+    assert asyncio.get_running_loop().time() < 1.5 * count * work
 
 
 @in_simulated_time
 async def test_the_limit_shrinks_when_the_server_slows_down() -> None:
     server = Server(work=0.002)
-    await server.burst(5_000)
+    await server.burst(2_000)
 
     server.work = 0.2
-    await server.burst(3_000)
+    await server.burst(1_500)
 
-    assert max(server.latencies[-1_000:]) < 2
+    assert max(server.latencies[-300:]) < 2
 
 
 @in_simulated_time

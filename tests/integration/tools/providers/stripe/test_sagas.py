@@ -1,5 +1,7 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
+import pytest
+
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
@@ -28,6 +30,7 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
     ] == [(FindingKind.ORPHAN, held.payment_id, 18_500)]
 
 
+@pytest.mark.full_only
 async def test_a_payment_is_undone_wherever_its_saga_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
