@@ -45,6 +45,7 @@ def test_the_base_install_is_small(wheel: Path) -> None:
     assert len(added) <= 32, sorted(added)
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("package", ["chainlit", "streamlit", "langfuse", "celery[redis]"])
 def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> None:
     name = package.partition("[")[0]
@@ -128,6 +129,7 @@ CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals")
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 
+@pytest.mark.full_only(like="test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks")
 def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: Environment, full: bool) -> None:
     tools = [f"{name}=={version(name)}" for name in TEST_TOOLS]
     environment.install("--resolution", "lowest-direct", *DIRECT, *tools)

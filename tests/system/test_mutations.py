@@ -20,6 +20,7 @@ def run_tests(tree: Path, *tests: str) -> subprocess.CompletedProcess[str]:
     return run_in(tree, "pytest", *options, *tests)
 
 
+@pytest.mark.full_only(like="test_a_removed_guarantee_fails_its_test")
 def test_the_same_tests_pass_without_a_mutation(tmp_path: Path, full: bool) -> None:
     copy_with([IMPATIENT], tmp_path)
 
@@ -38,6 +39,7 @@ def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) 
     assert mutation.symptom in ran.stdout
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("name", AGENTS)
 def test_a_seed_of_the_gate_finds_a_mutation_of_agents(name: str, tmp_path: Path) -> None:
     """The gate itself shows that the seed passes without the mutation."""

@@ -242,7 +242,7 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
 
 
-@pytest.mark.full_only
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
     agency = Agency()
 

@@ -261,7 +261,7 @@ def test_a_new_folder_stays_if_it_has_the_files_of_others(root: Path) -> None:
     assert (step.undo(), hashes(root).keys()) == (True, {"a", "new", "new/mine"})
 
 
-@pytest.mark.full_only
+@pytest.mark.full_only(like="test_the_calls_of_a_dead_process_are_undone")
 @pytest.mark.parametrize(("spare_days", "kept"), [(29, True), (32, False)])
 def test_copies_expire_after_their_saga_and_then_the_undo_fails(root: Path, spare_days: int, *, kept: bool) -> None:
     before, step, settings = hashes(root), Step(root), Settings()

@@ -37,6 +37,7 @@ def model_of(provider: str, server: SigningProviders, **more: object) -> BaseCha
     return init_chat_model(name, configurable_fields=None, base_url=address, api_key="none", max_retries=0, **options)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("provider", MODELS)
 async def test_signed_reasoning_is_sent_back_also_in_the_next_turn(
     temporal_local: Client, server: SigningProviders, provider: str

@@ -63,6 +63,7 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 
+@pytest.mark.full_only(like="test_repeating_a_killed_command_finishes_its_order_and_places_no_second_one")
 async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -165,6 +165,7 @@ async def test_only_the_same_environment_undoes_the_calls_of_a_dead_process(shop
         await until(is_undone)
 
 
+@pytest.mark.full_only(like="test_only_the_same_environment_undoes_the_calls_of_a_dead_process")
 async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_process(shop: Shop) -> None:
     async def is_undone() -> bool:
         return shop.stock == (10, 10)
@@ -176,6 +177,7 @@ async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_proce
         await until(is_undone)
 
 
+@pytest.mark.full_only(like="test_another_process_undoes_for_the_right_tenant")
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("tool", "field"), [("by_argument", "qty"), ("by_result", "units")])
 def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str) -> None:

@@ -84,6 +84,7 @@ async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp
     ]
 
 
+@pytest.mark.full_only(like="test_the_last_message_decides_about_all")
 async def test_each_message_of_an_own_agent_can_have_its_own_process(temporal_local: Client, tmp_path: Path) -> None:
     environment = os.environ | settings_for(temporal_local, tmp_path).environment | {"TRIP_FOLDER": str(tmp_path)}
     for what, left in (("flight", ["flight"]), ("hotel", ["flight", "hotel"]), ("car", [])):

@@ -149,6 +149,7 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(
     assert booked(tmp_path) == BOOKED
 
 
+@pytest.mark.full_only(like="test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable")
 async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(
     after_trip: Path, tmp_path: Path
 ) -> None:

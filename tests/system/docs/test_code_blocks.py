@@ -56,6 +56,7 @@ def follow(blocks: Iterable[Block]) -> int:
     return outputs
 
 
+@pytest.mark.full_only(like="test_a_script_runs")
 def test_the_tutorial_works_up_to_its_first_check() -> None:
     blocks = blocks_of(ROOT / "docs/tutorial.md")
 

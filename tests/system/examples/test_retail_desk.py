@@ -49,6 +49,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
+@pytest.mark.full_only(like="test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks")
 def test_its_own_tests_pass_from_the_wheel(
     python: Path, tmp_path: Path, full: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:

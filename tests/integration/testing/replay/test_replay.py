@@ -193,7 +193,7 @@ async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, 
     assert "hidden-by-the-wrapper" not in path.read_text()
 
 
-@pytest.mark.full_only
+@pytest.mark.full_only(like="test_a_difference_is_shown_at_its_step")
 async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Countermand, shop: Shop) -> None:
     broken, repaired = agent_of(sagas, shop, refusals=()), agent_of(sagas, shop)
     path = await recorded(sagas, broken, "book:flight book:car")
@@ -241,7 +241,7 @@ async def test_a_difference_is_shown_at_its_step(
         replay_bundle(graph, path)
 
 
-@pytest.mark.full_only
+@pytest.mark.full_only(like="test_a_replay_calls_no_model_no_tool_and_no_undo")
 async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Countermand, shop: Shop) -> None:
     (search, _, book, _), model, searches = shop.tools(), Model(shop=shop, cache=False), ["flight", "hotel"]
 

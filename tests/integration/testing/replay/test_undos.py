@@ -69,7 +69,7 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
         replay_bundle(graph, path, real=["book"], state=Agency().state)
 
 
-@pytest.mark.full_only
+@pytest.mark.full_only(like="test_a_bundle_can_not_make_a_tool_run")
 @pytest.mark.parametrize("kind", ["lost-answer", "failing-undo"])
 async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Countermand, kind: str) -> None:
     agency = Agency()

@@ -47,6 +47,7 @@ async def streamed(name: str) -> AIMessageChunk:
     return whole
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
     saga_env: DemoEnv, provider: Provider, kind: str

@@ -51,6 +51,7 @@ async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_pa
     assert (await Commands(tmp_path).run("down")).code == 0
 
 
+@pytest.mark.full_only(like="test_an_unreachable_configured_server_is_a_one_line_error")
 async def test_a_configured_address_takes_precedence_over_an_embedded_one(shared: Commands, running: Running) -> None:
     settings = Settings(state_folder=shared.folder, world_url="http://127.0.0.1:1")
 
