@@ -1,3 +1,5 @@
+# LangGraph's graphs are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Healthy runs that arrive all at once, with the default options: how they end, and how long the last one takes.
 
 Each has one instant write. The provider's ledger judges: it must have exactly the writes of the runs that committed.
@@ -63,7 +65,9 @@ def agent_for(scenario: str, sagas: Countermand) -> Any:  # noqa: ANN401 - a gra
     options: dict[str, Any] = {"lock": {"locks": "stock"}, "limit": {"cost": price}}.get(scenario, {})
     policy = Policy(limits=Limits(day=Limit(count=1_000_000))) if scenario == "limit" else None
     model = ScriptedModel.calling("sell", {"show": "Peer Gynt"})
-    return sagas.wrap(create_agent(model, [tool_with(**options)]), policy=policy)
+    sell = tool_with(**options)
+    sagas.add(sell)
+    return sagas.wrap(create_agent(model, [sell]), policy=policy)
 
 
 @contextmanager

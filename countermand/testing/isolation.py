@@ -11,7 +11,16 @@ from countermand.saga.audit.keys import KEY_FILE, KEY_VARIABLE, create_developme
 from countermand.settings import PREFIX, Settings
 from countermand.testing.servers import new_namespace
 
-_KEPT = {"task_queue", "max_activity_retries", "heal_hours", "provider_rates", "model", "model_prices", "sandbox"}
+_KEPT = {
+    "task_queue",
+    "max_activity_retries",
+    "heal_hours",
+    "admission_seconds",
+    "provider_rates",
+    "model",
+    "model_prices",
+    "sandbox",
+}
 """The settings that ``isolated`` keeps: they control how sagas behave. Others may name a server, database or person."""
 
 
