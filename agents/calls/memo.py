@@ -38,6 +38,7 @@ from countermand.agents.calls.positions import (
     child_of,
     first_difference,
     is_below,
+    is_handled,
     is_within,
     without_numbers,
 )
@@ -226,7 +227,7 @@ class CallMemo:
             for entry in self.entries:
                 entry.release(lambda made_at: _is_replaced(made_at, by=position))
                 # The refusals of a node stand, since its handler need not try them again.
-                if _is_handled(entry.position, by=position) and (entry.done or entry.running):
+                if is_handled(entry.position, by=position) and (entry.done or entry.running):
                     entry.released = True
 
     def task_failed(self, position: Position) -> None:
@@ -244,7 +245,7 @@ class CallMemo:
             if child is not None:
                 return child not in live
             # Until an error handler has returned, a resumed run may go back to its node.
-            return _is_handled(holder, by=position)
+            return is_handled(holder, by=position)
 
         with self._lock:
             for entry in self.entries:
@@ -583,12 +584,6 @@ def _is_replaced(made_at: Position, *, by: Position) -> bool:
 def _is_from_step(made_at: Position, *, parent: Position, graph: str, step: int) -> bool:
     """Whether a task belongs to this superstep of a graph, or to a later one."""
     return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step
-
-
-def _is_handled(made_at: Position, *, by: Position) -> bool:
-    """Whether the task at ``by`` is the error handler of the task at ``made_at``, or of one around it."""
-    parent = by[:-1]
-    return is_within(made_at, parent, by[-1].graph) and by[-1].handles(made_at[len(parent)])
 
 
 def _distance(entry: Entry, position: Position) -> tuple[bool, ...]:

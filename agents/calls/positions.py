@@ -92,6 +92,12 @@ def is_below(position: Position, task: Position) -> bool:
     return position[: len(task)] == task
 
 
+def is_handled(made_at: Position, *, by: Position) -> bool:
+    """Whether the task at ``by`` is the error handler of the task at ``made_at``, or of one around it."""
+    parent = by[:-1]
+    return is_within(made_at, parent, by[-1].graph) and by[-1].handles(made_at[len(parent)])
+
+
 def child_of(parent: Position, position: Position) -> Child | None:
     """The child of the task at ``parent`` within which a position is; None if there is no such child."""
     if len(position) > len(parent) and is_below(position, parent):

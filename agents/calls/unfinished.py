@@ -27,6 +27,7 @@ from countermand.agents.calls.positions import (
     are_parallel,
     child_of,
     first_difference,
+    is_handled,
     is_within,
 )
 from countermand.saga.model.types import Frozen, JsonObject
@@ -192,6 +193,9 @@ class Unfinished:
             # Only its node is known of a task that a breakpoint has stopped. Its error handler may go on in its place.
             node = position[-1]._replace(path=position[-1].node.removeprefix(HANDLER))
             self._waiting.pop(_without_steps((*position[:-1], node)), None)
+            # A node may fail while one of its children pauses.
+            started = _without_steps(position)
+            self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
 
     def dismiss_waiting(self, run: str) -> None:
         """Record that a run no longer waits for the tasks that have paused it."""

@@ -93,7 +93,9 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
 def _fails_by_itself(case: Case) -> bool:
     """Whether plain LangGraph raises an error of its own, or hangs, in the first two requests of a case."""
     # It repeats calls, so that a fault at the provider may end its run earlier than with Countermand.
-    for faults in (case.faults, [fault for fault in case.faults if fault.site != PROVIDER]):
+    variants = [case.faults, [fault for fault in case.faults if fault.site != PROVIDER]]
+    # Which parallel branch a fault strikes differs between runs.
+    for faults in variants * 5:
         with closing(InProcessUser(case, World(faults), None)) as user:
             for message in (FIRST_MESSAGE, _SECOND_MESSAGE):
                 if not isinstance(_send_plain(user, message).error, (*_EXPECTED, NoneType)):

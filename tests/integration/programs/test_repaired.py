@@ -67,6 +67,10 @@ COMMITTED = {
         graph(1, graph(2, node(3, Option.HANDLER, graph(4, node(5, Option.BREAKPOINT, call(6, "mail")))))),
         faults=error("after 6"),
     ),
+    "a node with a handler fails while its other task pauses": Case(
+        graph(1, node(2, Option.HANDLER, gather(3, task(4, call(5, "book")), task(6, call(7, "pay"))))),
+        faults=error("after 5"),
+    ),
     "a retry runs a task within a task": Case(
         graph(1, node(2, Option.RETRY, task(3, task(4, call(5))))), faults=error("after 3")
     ),
