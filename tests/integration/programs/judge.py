@@ -12,7 +12,7 @@ from types import NoneType
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
 from countermand.saga.model.reports import CauseKind, ResidualStatus
-from tests.integration.programs.case import PROVIDER, Case, Option, Trouble
+from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Trouble
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
 from tests.integration.programs.users import ChatUser, Ending, Hang, InProcessUser, Killed, Request
@@ -93,9 +93,11 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
 def _fails_by_itself(case: Case) -> bool:
     """Whether plain LangGraph raises an error of its own, or hangs, in the first two requests of a case."""
     # It repeats calls, so that a fault at the provider may end its run earlier than with Countermand.
-    variants = [case.faults, [fault for fault in case.faults if fault.site != PROVIDER]]
-    # Which parallel branch a fault strikes differs between runs.
-    for faults in variants * 5:
+    in_code = [fault for fault in case.faults if fault.site != PROVIDER]
+    # Its calls are also faster, which changes how far a parallel branch gets before a pause.
+    calls = [part for part, _ in case.program.walk() if part.kind is Kind.CALL]
+    delays = [Fault(Trouble.DELAY, f"before {call.id}", visit) for call in calls for visit in range(1, 20)]
+    for faults in (case.faults, in_code, [*delays, *in_code]):
         with closing(InProcessUser(case, World(faults), None)) as user:
             for message in (FIRST_MESSAGE, _SECOND_MESSAGE):
                 if not isinstance(_send_plain(user, message).error, (*_EXPECTED, NoneType)):
