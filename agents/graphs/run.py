@@ -440,7 +440,9 @@ class Run:
         if thread.checkpoint_id and self.input is None and memo.replays:
             # A replay runs the whole next superstep again, also if a release has renamed its nodes.
             memo.abandon_after(run, origin.step)
-        if not origin.is_paused_here:
+        # After a pivot, the update may be the notice that these very tasks were skipped.
+        was_stopped = memo.finishes and not self.transaction.remote.started
+        if not (origin.is_paused_here or was_stopped):
             # An update has answered for the paused tasks, or a fork may never reach them.
             memo.unfinished.dismiss_waiting(run)
 
