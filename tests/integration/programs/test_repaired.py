@@ -154,15 +154,24 @@ COMPENSATED = {
     },
 }
 
+NEEDS_ATTENTION = {
+    "a run that has skipped a renamed node after its pivot is resumed": Case(
+        agent(1, turn(2, call(3, "mail")), turn(4, delegate(5, graph(6, node(7, Option.BREAKPOINT, call(8)))))),
+        User(at_pause="release"),
+    ),
+}
+
+ENDINGS = {Outcome.COMMITTED: COMMITTED, Outcome.COMPENSATED: COMPENSATED, Outcome.NEEDS_ATTENTION: NEEDS_ATTENTION}
+
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("name", [*COMMITTED, *COMPENSATED])
-def test_a_repaired_case_ends_as_it_should(simulated: Countermand, name: str) -> None:
-    case = (COMMITTED | COMPENSATED)[name]
+@pytest.mark.parametrize(("name", "outcome"), [(name, ending) for ending, cases in ENDINGS.items() for name in cases])
+def test_a_repaired_case_ends_as_it_should(simulated: Countermand, name: str, outcome: Outcome) -> None:
+    case = ENDINGS[outcome][name]
 
     verdict = judge(case, simulated)
 
-    assert verdict.outcome is (Outcome.COMMITTED if name in COMMITTED else Outcome.COMPENSATED), f"{case}\n\n{verdict}"
+    assert verdict.outcome is outcome, f"{case}\n\n{verdict}"
 
 
 def test_a_case_is_shrunk_to_what_makes_it_fail() -> None:

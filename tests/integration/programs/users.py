@@ -8,7 +8,7 @@ import threading
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval
-from tests.integration.programs.case import Case, Fault, Kind, Trouble
+from tests.integration.programs.case import Case, Fault, Kind, Option, Trouble
 from tests.integration.programs.graphs import Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
@@ -173,15 +173,22 @@ class _OwnProcess(_Process):
         self._thread = threading.Thread()
         self._outcome: tuple[Any, BaseException | None] = (None, None)
 
-    def invoke(self, given: object, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
-        """Run the graph in a thread until it ends or crashes. Returns its result and its error."""
+    def invoke(
+        self, given: object, config: dict[str, Any], attend: Callable[[], None] = lambda: None
+    ) -> tuple[Any, BaseException | None]:
+        """Run the graph in a thread until it ends or crashes. Returns its result and its error.
+
+        While it takes long, ``attend`` is called again and again.
+        """
         self._durable = len(self.saver.log) if isinstance(self.saver, _LoggingSaver) else 0
         self._thread = threading.Thread(target=self._run, args=(given, config), daemon=True)
         self._thread.start()
-        deadline = time.monotonic() + _HANGS_AFTER
+        began = time.monotonic()
         while self._thread.is_alive() and (self.surviving_writes is None or self._world.busy):
-            if time.monotonic() > deadline:
+            if time.monotonic() > began + _HANGS_AFTER:
                 return None, Hang("the run does not end")
+            if time.monotonic() > began + _HANGS_AFTER / 10:
+                attend()
             self._thread.join(4 * _LOOK_EVERY)
         return self._outcome
 
@@ -259,6 +266,20 @@ class InProcessUser:
         self._processes: list[_OwnProcess] = []
         self._start_process(self._new_saver(()))
 
+    def _attend_inbox(self) -> None:
+        """Grant what a graph with its own thread asks after a fork. Such a graph can't pause the run."""
+        sagas = self._sagas
+        if sagas is None or not self._case.program.has(Option.OWN_THREAD):
+            return
+
+        async def grant() -> None:
+            for approval in (await sagas.alookup(self._world.sagas[-1])).approvals:
+                self._world.trace.append(f"grant {approval.tool}({approval.args})")
+                await decide_approval(await sagas.client(), approval.id, granted=True, by="ada", reason="again")
+
+        with suppress(CountermandError, IndexError):
+            asyncio.run(grant())
+
     @property
     def _process(self) -> _OwnProcess:
         return self._processes[-1]
@@ -288,7 +309,7 @@ class InProcessUser:
             self._world.trace.append(
                 f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
             )
-            result, error = self._process.invoke(given, config)
+            result, error = self._process.invoke(given, config, self._attend_inbox)
             config = self._thread
             if (writes := self._process.surviving_writes) is not None:
                 dead = self._process
