@@ -62,6 +62,12 @@ class Attempt(NamedTuple):
     is_new: bool
 
 
+def next_attempt(saga_id: str) -> str:
+    """The id of the saga that tries a request again after this one was rolled back."""
+    name, _, number = saga_id.rpartition("-")
+    return f"{name}-{int(number) + 1}"
+
+
 def check_key(key: object) -> str:
     """Validate an idempotency key and return it. Raises ``ValueError``."""
     if not (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):

@@ -38,6 +38,7 @@ from countermand.agents.calls.step import is_for_pending
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.driven.messages import Ended, Progress
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
+from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import (
     UNFINISHED,
     Cause,
@@ -53,6 +54,7 @@ from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.residuals import awaits_decision
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
+from countermand.saga.requests import next_attempt
 from countermand.tools.langchain.saga_tool import error_in
 
 STAMP = "countermand"
@@ -451,6 +453,10 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
             raise SagaRolledBack(report)
         transaction.remote = transaction.saga(stamp.saga)
         transaction.remote.ended = ended.model_copy(update={"report": report})
+    elif stamp.saga.startswith(REQUEST) and not transaction.remote.started:
+        # The run starts over, also without its key. A later delivery of its request must find that attempt.
+        attempt = transaction.saga(next_attempt(stamp.saga))
+        transaction.remote = attempt if await attempt.progress() is None else transaction.remote
     return stamp
 
 

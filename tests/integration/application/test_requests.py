@@ -338,3 +338,23 @@ def test_a_key_that_could_not_be_honored_is_refused(sagas: Countermand, desk: De
     with pytest.raises(ValueError, match="one idempotency_key"), sagas.transaction():
         sagas.wrap(agent).invoke(GO, keyed(thread_id="1"))
     assert desk.made == []
+
+
+def test_a_request_that_was_resumed_without_its_key_is_not_run_again(sagas: Countermand, desk: Desk) -> None:
+    outages = [ConnectionError()]
+
+    def node(_state: object) -> None:
+        if outages:
+            raise outages.pop()
+        desk.book("seat")
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    thread: Any = {"configurable": {"thread_id": "resumed"}}
+    delivery: Any = {"configurable": {"thread_id": "resumed", "idempotency_key": uuid.uuid4().hex}}
+    with pytest.raises(ConnectionError):
+        graph.invoke(GO, delivery)
+
+    graph.invoke(None, thread)
+    graph.invoke(GO, delivery)
+
+    assert desk.made == ["seat"]

@@ -140,6 +140,7 @@ class _Trial:
         # The irreversible effects of a revoked run, which its replay may either use or repeat with an approval.
         self._reusable: set[str] = set()
         self._revoked: set[str] = set()
+        self._is_revocable = True
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -157,6 +158,9 @@ class _Trial:
         user = self._case.user
         if user.durability == "exit":
             # The thread has no checkpoint from before the calls.
+            return
+        if user.on_fork == "undo" and not self._is_revocable:
+            # The part before a pivot that has stopped its saga stays in effect, and the new branch is told so.
             return
         if user.sequel == "replay" and user.on_fork == "tell":
             self._deliver(Request(None, checkpoints[user.choice % len(checkpoints)]), FIRST_MESSAGE, reuses=True)
@@ -179,6 +183,7 @@ class _Trial:
         outcome = self._check(self._user.send(request), message, reuses=reuses)
         if outcome is Outcome.NEEDS_ATTENTION and self._user.can_continue:
             # After its pivot, a run may be taken to its end.
+            self._is_revocable = False
             outcome = self._check(self._user.send(Request(None)), message, reuses=reuses)
         if outcome is Outcome.COMMITTED and request.key is not None:
             before = self._world.receipts

@@ -273,7 +273,7 @@ class InProcessUser:
             return
 
         async def grant() -> None:
-            for approval in (await sagas.alookup(self._world.sagas[-1])).approvals:
+            for approval in (await sagas.alookup([*sagas.activities.used][-1])).approvals:
                 self._world.trace.append(f"grant {approval.tool}({approval.args})")
                 await decide_approval(await sagas.client(), approval.id, granted=True, by="ada", reason="again")
 
