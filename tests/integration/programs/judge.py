@@ -160,7 +160,7 @@ class _Trial:
             # The thread has no checkpoint from before the calls.
             return
         if user.on_fork == "undo" and not self._is_revocable:
-            # The part before a pivot that has stopped its saga stays in effect, and the new branch is told so.
+            # The part before a pivot that has stopped its saga stays in effect, and a notice says so.
             return
         if user.sequel == "replay" and user.on_fork == "tell":
             self._deliver(Request(None, checkpoints[user.choice % len(checkpoints)]), FIRST_MESSAGE, reuses=True)
