@@ -59,7 +59,11 @@ async def test_silence_undoes_the_effects_and_the_state(sagas: Countermand, desk
     chat, client = sagas.chat(serve(sagas, desk.book, keep_open=timedelta(seconds=0.2))), await sagas.client()
     await client.get_workflow_handle((await chat.asay("book:flight")).saga.id).result()
 
-    assert "no reply came by" in str(await settled_context(client, chat.session))
+    async def has_notice() -> bool:
+        return "no reply came by" in str(await settled_context(client, chat.session))
+
+    # The session adds it after the saga has ended.
+    await until(has_notice)
     turn = await chat.asay("commit_transaction:")
     assert (turn.ending, turn.thread.values, desk.booked) == ("no_effect", {"runs": 1}, [])
     assert "Nothing is open" in turn.messages[1].text

@@ -77,6 +77,7 @@ async def give_up(client: Client, saga_id: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_temporal
 async def test_private_state_follows_the_conversation_to_any_worker_with_or_without_redis(
     sagas: Countermand, desk: Desk, valkey: RedisServer
 ) -> None:

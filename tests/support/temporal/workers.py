@@ -41,11 +41,13 @@ class Core:
 
     Attributes:
         cached: The runs that it has in memory, the oldest first.
+        in_use: By run, held during activations: a worker runs one activation of a workflow at a time.
     """
 
     def __init__(self, config: WorkerConfig, queues: "TaskQueues", server: asyncio.AbstractEventLoop) -> None:
         self.config = config
         self.cached: dict[str, WorkflowRun] = {}
+        self.in_use: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._queues = queues
         self._server = server
         self._loop = server
@@ -155,7 +157,7 @@ class TaskQueues:
         self.namespace = namespace
         self._workers: dict[str, list[Core]] = defaultdict(list)
         self._worker_added = asyncio.Event()
-        # A worker runs one activation of a workflow at a time.
+        # The tasks and queries of a run take turns, also while they wait for a worker.
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def add(self, worker: Core) -> None:
@@ -201,7 +203,7 @@ class TaskQueues:
 
     async def evict(self, worker: Core, run: WorkflowRun) -> None:
         """Let a worker forget a run, once it has no activation of that run."""
-        async with self._locks[run.id]:
+        async with worker.in_use[run.id]:
             await worker.evict(run)
 
     @asynccontextmanager
@@ -210,16 +212,17 @@ class TaskQueues:
         queue = run.start.task_queue
         async with self._locks[run.id]:
             worker = next((each for each in self._workers[queue] if run.id in each.cached), None)
-            replayed = [] if worker else run.turns
             worker = worker or await self.worker_for(queue, lambda each: each.config.task_types.enable_workflows)
-            worker.cached[run.id] = run
-            try:
-                for turn in replayed:
-                    await worker.activate(run, turn.for_replay())
-                yield worker
-            except TaskFailed:
-                await worker.evict(run)
-                raise
+            async with worker.in_use[run.id]:
+                replayed = [] if run.id in worker.cached else run.turns
+                worker.cached[run.id] = run
+                try:
+                    for turn in replayed:
+                        await worker.activate(run, turn.for_replay())
+                    yield worker
+                except TaskFailed:
+                    await worker.evict(run)
+                    raise
 
 
 class PolledActivity(ScheduledActivity):
