@@ -5,8 +5,8 @@
 Each has one instant write. The provider's ledger judges: it must have exactly the writes of the runs that committed.
 
 ``burst``: from one event loop. ``threads``: from 500 threads. ``lock``: all take one lock. ``limit``: all count against
-one daily limit. ``batch``: they are the lines of a batch. ``hanging``: the p95 of other runs while the undos of one
-provider hang, against their usual p95.
+one daily limit. ``batch``: they are the lines of a batch. ``chats``: each is the first message of a chat. ``plans``: each
+is a plan. ``hanging``: the p95 of other runs while the undos of one provider hang, against their usual p95.
 """
 
 import argparse
@@ -27,12 +27,35 @@ from statistics import quantiles
 from typing import Any
 
 from langchain.agents import create_agent
+from langchain_core.tools import BaseTool
 from own_graph import application, timed
 
-from countermand import Cost, Countermand, Limit, Limits, Money, Overloaded, Policy, SagaRolledBack, compensable
+from countermand import (
+    Cost,
+    Countermand,
+    Limit,
+    Limits,
+    Money,
+    Overloaded,
+    Plan,
+    PlannedStep,
+    Policy,
+    SagaRolledBack,
+    compensable,
+)
 from countermand.testing import ScriptedModel
 
-SIZES = {"burst": 5_000, "threads": 5_000, "lock": 500, "limit": 1_000, "batch": 2_000, "hanging": 200}
+SIZES = {
+    "burst": 5_000,
+    "threads": 5_000,
+    "lock": 500,
+    "limit": 1_000,
+    "batch": 2_000,
+    "chats": 500,
+    "plans": 2_000,
+    "hanging": 200,
+}
+PRICED = {"limit", "hanging"}
 THREADS, HANGING_UNDOS, PROGRESS_EVERY = 500, 20, 10
 REQUEST: Any = {"messages": ["A ticket"]}
 
@@ -44,8 +67,10 @@ def refund() -> None:
     SOLD.pop()
 
 
-def tool_with(**options: Any) -> Any:  # noqa: ANN401 - those of ``compensable``
-    @compensable(undo=refund, **options)
+def tool_for(scenario: str) -> BaseTool:
+    price = Cost(lambda: Money(amount=100, currency="eur"))
+
+    @compensable(undo=refund, locks="stock" if scenario == "lock" else (), cost=price if scenario in PRICED else None)
     async def sell(show: str) -> str:
         """Sell a ticket."""
         SOLD.append(show)
@@ -60,13 +85,9 @@ async def hold(show: str) -> str:
     return show
 
 
-def agent_for(scenario: str, sagas: Countermand) -> Any:  # noqa: ANN401 - a graph
-    price = Cost(lambda: Money(amount=100, currency="eur"))
-    options: dict[str, Any] = {"lock": {"locks": "stock"}, "limit": {"cost": price}}.get(scenario, {})
-    policy = Policy(limits=Limits(day=Limit(count=1_000_000))) if scenario == "limit" else None
+def agent_for(scenario: str, sagas: Countermand, sell: BaseTool) -> Any:  # noqa: ANN401 - a graph
+    policy = Policy(limits=Limits(day=Limit(count=1_000_000))) if scenario in PRICED else None
     model = ScriptedModel.calling("sell", {"show": "Peer Gynt"})
-    sell = tool_with(**options)
-    sagas.add(sell)
     return sagas.wrap(create_agent(model, [sell]), policy=policy)
 
 
@@ -85,8 +106,7 @@ def counted(endings: Counter[str]) -> Generator[None]:
         endings["committed"] += 1
 
 
-async def all_at_once(scenario: str, sagas: Countermand, runs: int) -> Counter[str]:
-    agent = agent_for(scenario, sagas)
+async def all_at_once(scenario: str, sagas: Countermand, agent: Any, runs: int) -> Counter[str]:  # noqa: ANN401 - a graph
     endings = Counter[str]()
 
     async def in_task() -> None:
@@ -101,6 +121,16 @@ async def all_at_once(scenario: str, sagas: Countermand, runs: int) -> Counter[s
         lines = [f"Ticket {number}" for number in range(runs)]
         reports = await sagas.arun_batch(lines, graph=sagas.serve(agent, name="tickets"))
         endings.update(str(line.ending) for line in reports)
+    elif scenario == "chats":
+        served = sagas.serve(agent, name="tickets")
+        turns = await asyncio.gather(
+            *(sagas.chat(served).asay("A ticket") for _ in range(runs)), return_exceptions=True
+        )
+        endings.update(type(turn).__name__ if isinstance(turn, BaseException) else turn.ending for turn in turns)
+    elif scenario == "plans":
+        plan = Plan(steps=(PlannedStep(tool="sell", args={"show": "Peer Gynt"}),))
+        sagas_run = await asyncio.gather(*(sagas.arun_plan(plan) for _ in range(runs)), return_exceptions=True)
+        endings.update(type(saga).__name__ if isinstance(saga, BaseException) else saga.state for saga in sagas_run)
     elif scenario == "threads":
         with ThreadPoolExecutor(THREADS) as threads:
             await asyncio.to_thread(list, threads.map(in_thread, range(runs)))
@@ -113,9 +143,7 @@ async def p95_of(run: Callable[[], Awaitable[object]], runs: int) -> float:
     return quantiles([await timed(run) for _ in range(runs)], n=20)[-1]
 
 
-async def beside_hanging_undos(sagas: Countermand, runs: int) -> dict[str, object]:
-    agent = agent_for("limit", sagas)
-
+async def beside_hanging_undos(sagas: Countermand, agent: Any, runs: int) -> dict[str, object]:  # noqa: ANN401 - a graph
     async def roll_back() -> None:
         with suppress(SagaRolledBack):
             async with sagas.transaction():
@@ -150,15 +178,17 @@ def busy_process() -> Generator[None]:
 
 
 async def measure(folder: Path, scenario: str, runs: int, busy: int) -> dict[str, object]:
-    async with application(folder) as (sagas, _):
+    sell = tool_for(scenario)
+    async with application(folder, sell) as (sagas, _):
+        agent = agent_for(scenario, sagas, sell)
         if scenario == "hanging":
-            return await beside_hanging_undos(sagas, runs)
+            return await beside_hanging_undos(sagas, agent, runs)
         with ExitStack() as stack:
             for _ in range(busy):
                 stack.enter_context(busy_process())
             stack.callback(asyncio.create_task(show_progress(runs)).cancel)
             began = time.monotonic()
-            endings = await all_at_once(scenario, sagas, runs)
+            endings = await all_at_once(scenario, sagas, agent, runs)
             seconds = time.monotonic() - began
     return {
         "endings": dict(endings),

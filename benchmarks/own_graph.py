@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from langchain_core.tools import BaseTool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph_app import (
     BOOKINGS,
@@ -69,11 +70,16 @@ async def on_temporal(stack: AsyncExitStack, settings: Settings) -> Run:
     return lambda: client.execute_workflow(HandWrittenSaga.run, id=uuid.uuid4().hex, task_queue=PEER)
 
 
-def on_dbos(stack: AsyncExitStack, folder: Path) -> Run:
-    """DBOS on SQLite, which is installed for this run only."""
-    install = [sys.executable, "-m", "uv", "pip", "install", "-q", "--python", sys.executable, DBOS]
-    subprocess.run([*install, "--target", folder / "site"], check=True)  # noqa: S603 - fixed arguments
+def install(requirement: str, folder: Path) -> None:
+    """Install a package for this process only."""
+    command = [sys.executable, "-m", "uv", "pip", "install", "-q", "--python", sys.executable, requirement]
+    subprocess.run([*command, "--target", folder / "site"], check=True)  # noqa: S603 - fixed arguments
     sys.path.append(str(folder / "site"))
+
+
+def on_dbos(stack: AsyncExitStack, folder: Path) -> Run:
+    """DBOS on SQLite."""
+    install(DBOS, folder)
     dbos = import_module("dbos").DBOS
     dbos(config={"name": "own-graph", "system_database_url": f"sqlite:///{folder}/dbos.db", "log_level": "ERROR"})
     graph, undo = build(dbos.step()(think), dbos.step()(use_tool)).compile(), dbos.step()(cancel)
@@ -165,14 +171,14 @@ async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict
 
 
 @asynccontextmanager
-async def application(folder: Path) -> AsyncGenerator[tuple[Countermand, Settings]]:
+async def application(folder: Path, *tools: BaseTool) -> AsyncGenerator[tuple[Countermand, Settings]]:
     """An application with the defaults, on a Temporal server that its peers can share."""
     async with temporal_local() as client:
         create_development_key(folder)
         settings = Settings(
             temporal_host=client.service_client.config.target_host, namespace=client.namespace, state_folder=folder
         )
-        async with Countermand(settings=settings) as sagas:
+        async with Countermand(*tools, settings=settings) as sagas:
             yield sagas, settings
 
 

@@ -3,7 +3,8 @@
 import asyncio
 import json
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 
 from temporalio import workflow
 from temporalio.client import Client
@@ -27,7 +28,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.policy.calls import Caller, Consent
 from countermand.saga.policy.guard import Guard
-from countermand.saga.recovery.sagas import read_saga, read_state
+from countermand.saga.recovery.sagas import read_report, read_saga, read_state
 from countermand.saga.requests import Request, start_once
 from countermand.saga.transaction import current_guard, transaction
 
@@ -49,7 +50,12 @@ class PlannedSaga:
 
 
 async def execute_plan(
-    client: Client, plan: Plan, *, task_queue: str, idempotency_key: str | None = None
+    client: Client,
+    plan: Plan,
+    *,
+    task_queue: str,
+    idempotency_key: str | None = None,
+    admitted: Callable[[], AbstractAsyncContextManager[bool]] = lambda: nullcontext(enter_result=False),
 ) -> SagaReport:
     """Run a plan, and return its report.
 
@@ -58,6 +64,7 @@ async def execute_plan(
         plan: The plan.
         task_queue: The queue of a worker that serves the plan's tools.
         idempotency_key: A repeat gets the report of the first call, unless that was rolled back completely.
+        admitted: Surrounds the start, and may make it wait. It yields whether Temporal is congested.
 
     Raises:
         IdempotencyError: The key was used for other steps.
@@ -69,13 +76,20 @@ async def execute_plan(
             PlannedSaga.run, plan, id=saga_id, task_queue=task_queue, id_reuse_policy=once, memo=memo
         )
 
-    if idempotency_key is None:
-        saga_id, is_new = f"plan-{uuid.uuid4().hex}", True
-        await start(saga_id, {})
-    else:
+    async def start_or_find() -> tuple[str, bool]:
+        if idempotency_key is None:
+            saga_id = f"plan-{uuid.uuid4().hex}"
+            await start(saga_id, {})
+            return saga_id, True
         # Not its policy or its options: a new version of the application may have changed them.
         content = digest(json.dumps(plan.model_dump(mode="json", include={"steps"}), sort_keys=True))
-        saga_id, is_new = await start_once(client, Request(idempotency_key, task_queue, plan.principal, content), start)
+        return await start_once(client, Request(idempotency_key, task_queue, plan.principal, content), start)
+
+    async with admitted() as is_congested:
+        saga_id, is_new = await start_or_find()
+        if is_congested:
+            # Temporal takes a start before any worker has, so the start alone would not show how busy those are.
+            await read_report(client, saga_id)
     result = client.get_workflow_handle_for(PlannedSaga.run, saga_id).result()
     if is_new:
         return await result

@@ -15,6 +15,7 @@ share when one is late.
 
 import asyncio
 import math
+import threading
 from collections import deque
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -26,7 +27,7 @@ from temporalio.common import MetricMeter
 from countermand.saga.model.errors import Overloaded
 
 MOST_WAITING = 10_000
-"""How many sagas may wait to begin. This bounds the memory that they take."""
+"""How many runs may wait in one queue. This bounds the memory that they take."""
 
 _FEWEST_PLACES, _FIRST_PLACES, _MOST_PLACES = 2, 8, 500
 _SHRINKS_TO = 0.8
@@ -40,8 +41,8 @@ _LONGEST_STAY = 5.0
 _RECENT = 10.0
 """Seconds for which an accepted request shows that Temporal and the workers are up."""
 
-Queue = Literal["open", "new", "lock"]
-"""What a request waits for: a place, as part of an open saga or of a new one; or its turn at a lock."""
+Queue = Literal["start", "new", "open", "lock"]
+"""What is waited for: the start of a run; a place, for a new saga or an open one; or a turn at a lock."""
 
 
 class Meters:
@@ -52,7 +53,9 @@ class Meters:
         self._waits = meter.create_histogram_timedelta("countermand_admission_wait", "How long requests have waited.")
         self.places = meter.create_gauge("countermand_admission_places", "How many requests may be sent at once.")
         self.rejections = meter.create_counter("countermand_admission_rejections", "Runs that were turned away.")
-        self._lengths: dict[Queue, int] = {"open": 0, "new": 0, "lock": 0}
+        self._lengths: dict[Queue, int] = {"start": 0, "new": 0, "open": 0, "lock": 0}
+        # Runs wait to start on the application's loops.
+        self._counting = threading.Lock()
         # Prometheus sees no increase in the first sample of a counter.
         self.rejections.add(0)
 
@@ -68,12 +71,13 @@ class Meters:
             self._waits.record(timedelta(seconds=_now() - began), {"queue": queue})
 
     def _add(self, queue: Queue, change: int) -> None:
-        self._lengths[queue] += change
-        self._waiting.set(self._lengths[queue], {"queue": queue})
+        with self._counting:
+            self._lengths[queue] += change
+            self._waiting.set(self._lengths[queue], {"queue": queue})
 
 
 class Admission:
-    """The places of one process. Used only on the engine's loop.
+    """The places of one process. They are taken and freed only on the engine's loop.
 
     Attributes:
         patience: How long a new saga may wait.
@@ -96,6 +100,11 @@ class Admission:
         """Whether Temporal is known to be up, but has more requests than it takes in time."""
         is_up = _now() - self._accepted_at < _RECENT
         return is_up and bool(self._open or self._new or _now() - self._shrunk_at < _RECENT)
+
+    @property
+    def backlog(self) -> int:
+        """How many sagas wait to begin."""
+        return len(self._new)
 
     async def enter(self, *, is_new: bool = False, waited: float = 0) -> "Place":
         """Wait for a place. The caller must leave it.

@@ -4,8 +4,9 @@ import asyncio
 import contextvars
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
@@ -21,6 +22,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.admission import Admission, Meters
 from countermand.agents.calls.caller import Caller, Job
+from countermand.agents.calls.entrance import Entrance, ProcessorLoad
 from countermand.agents.calls.known_tools import HOW_TO_SHARE, KnownTools
 from countermand.agents.calls.lock_queues import LockQueues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
@@ -241,6 +243,7 @@ class Engine(ABC):
         task_queue: Of its sagas, and of the undos and probes of processes that have died.
         own_queue: Of the calls that this process makes, and of their undos and probes while it lives.
         admission: Lets its requests go to Temporal.
+        entrance: Lets its new runs start.
         lock_queues: Let its calls ask for their locks.
         environment: What a process must share to undo those calls.
         before_exit: By saga, what has to be finished before the workers stop.
@@ -256,6 +259,7 @@ class Engine(ABC):
         self.task_queue = queue
         self.own_queue = f"{queue}-calls-{uuid.uuid4().hex[:12]}"
         self.admission = Admission(ADMISSION_TIMEOUT)
+        self.entrance = Entrance(self.admission, ProcessorLoad().is_high)
         self.lock_queues = LockQueues(self.admission)
         self.environment: dict[str, str] = {}
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
@@ -278,6 +282,33 @@ class Engine(ABC):
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
+
+    @asynccontextmanager
+    async def admitted(self) -> AsyncGenerator[bool]:
+        """On any loop, wait until a saga may begin, and hold its place for the body. Raises ``Overloaded``.
+
+        Yields whether Temporal is congested.
+        """
+        entered = Future[bool]()
+        accepted = Future[None]()
+
+        async def hold_place() -> None:
+            place = await self.admission.enter(is_new=True)
+            with place.sending():
+                entered.set_result(self.admission.is_congested)
+                await asyncio.wrap_future(accepted)
+
+        holding = asyncio.wrap_future(self.submit(hold_place()))
+        try:
+            await asyncio.wait([holding, asyncio.wrap_future(entered)], return_when=asyncio.FIRST_COMPLETED)
+            if holding.done():
+                holding.result()
+            yield entered.result()
+        except BaseException:
+            holding.cancel()
+            raise
+        if accepted.set_running_or_notify_cancel():  # It is cancelled if the engine has stopped meanwhile.
+            accepted.set_result(None)
 
     def worker_for_calls(self, client: Client, interceptors: Sequence[Interceptor] = ()) -> Worker:
         """Create the worker of ``own_queue``."""

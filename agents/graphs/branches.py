@@ -6,7 +6,7 @@ A thread forks when a run starts from an older checkpoint, as after an edited me
 branches when two runs overlap: each writes its own line of checkpoints, and the one that writes last is the thread.
 """
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -22,6 +22,7 @@ from countermand.agents.calls.known_tools import HOW_TO_SHARE
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.agents.calls.transaction import Finished, Transaction
+from countermand.agents.graphs.marks import Marks
 from countermand.agents.graphs.threads import MERGED, Origin, Thread, stamp_of
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
@@ -63,16 +64,13 @@ class Branches:
     others: dict[str, str] = field(default_factory=dict[str, str])
 
 
-async def branches(
-    thread: Thread, caller: Caller, *, start: str | None, since: str | None = None, expected: int = 1
-) -> Branches:
+async def branches(thread: Thread, caller: Caller, *, start: str | None, since: str | None = None) -> Branches:
     """Read a thread backwards, as seen from ``start``, or else from its newest checkpoint.
 
     With ``since``, reading stops at that checkpoint. Without, it stops at once if the last run is on this branch.
-    ``expected`` is the number of checkpoints to read first.
     """
     found, merged, ancestor, known_until = Branches(), set[object](), start, None
-    async with aclosing(_newest_first(thread, caller, expected)) as checkpoints:
+    async with aclosing(_newest_first(thread, caller, 1 if since is None else _FIRST_PAGE)) as checkpoints:
         async for saved in checkpoints:
             id_, stamp = saved.checkpoint["id"], stamp_of(saved)
             found.newest, ancestor = found.newest or id_, ancestor if found.newest or start else id_
@@ -111,7 +109,7 @@ async def spent_on(
     return {id_: progress.spent for id_ in sagas if (progress := await transaction.saga(id_).progress())}
 
 
-async def _newest_first(thread: Thread, caller: Caller, expected: int) -> AsyncGenerator[CheckpointTuple]:
+async def _newest_first(thread: Thread, caller: Caller, first_page: int) -> AsyncGenerator[CheckpointTuple]:
     saver, whole = thread.saver, replace(thread, checkpoint_id=None).config
 
     def page(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401 - those of ``list``
@@ -120,7 +118,7 @@ async def _newest_first(thread: Thread, caller: Caller, expected: int) -> AsyncG
     async def apage(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401
         return [saved async for saved in saver.alist(whole, **options)]
 
-    before, limit = None, min(expected, _LARGEST_PAGE)
+    before, limit = None, first_page
     while True:
         checkpoints = await caller.call(page, apage, before=before, limit=limit)
         for saved in checkpoints:
@@ -265,17 +263,17 @@ class ThreadOfRun:
 
     Attributes:
         since: The thread's newest checkpoint before the run began.
+        marks: Say whether other runs may have overlapped with it.
         fork: With which the run began.
         run_id: As in ``Thread.append``.
-        written: Says how many checkpoints the run has written, roughly.
     """
 
     transaction: Transaction
     thread: Thread
     since: str
+    marks: Marks
     fork: Fork
     run_id: object
-    written: Callable[[], int]
 
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
@@ -284,7 +282,19 @@ class ThreadOfRun:
         resumable = report is not None and finished.failure is not None and can_go_forward(report)
         if report is not None and finished.notice and not (undid_nothing(report) or resumable):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
-        found = await branches(self.thread, caller, start=None, since=self.since, expected=self.written() + 1)
+        if not self.marks.was_alone or await self._has_lost_thread(report, caller):
+            await self._join_branches(caller)
+
+    async def _has_lost_thread(self, report: SagaReport | None, caller: Caller) -> bool:
+        """Whether the saga has committed, and another run has written the thread's newest checkpoint."""
+        if report is None or report.state is not SagaState.COMMITTED:
+            return False
+        newest = await self.thread.origin(caller)
+        return newest is None or newest.stamp.saga != self.transaction.remote.id
+
+    async def _join_branches(self, caller: Caller) -> None:
+        """Give the thread the messages of the overlapping runs that have committed, and end those that are paused."""
+        found = await branches(self.thread, caller, start=None, since=self.since)
         if not found.others:
             return
         head, origin = await self.thread.state(caller), await self.thread.origin(caller)

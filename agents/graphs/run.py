@@ -37,6 +37,7 @@ from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
 from countermand.agents.graphs.endings import GraphRun
 from countermand.agents.graphs.kept_reads import KeptReads
+from countermand.agents.graphs.marks import Marks
 from countermand.agents.graphs.model_calls import model_handlers
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
@@ -85,6 +86,7 @@ class Run:
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
+        self._marks = Marks(self.thread) if self.thread else None
         self._since = ""
         self._was_paused = False
         name = served.name if served else uuid.uuid4().hex[:8]
@@ -144,6 +146,8 @@ class Run:
         thread, transaction = self.thread, self.transaction
         if self._served_thread and self.watcher.endings.continues:
             await self._continue_served(self._served_thread, caller)
+        if self._marks:
+            await self._marks.run_begins(caller)
         origin = await thread.origin(caller) if thread else None
         if self.owns:
             self.repeated = await self.delivery.first_result(origin, caller)
@@ -180,11 +184,11 @@ class Run:
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()
         await self._load_taint(thread, caller)
-        if not (thread.checkpoint_id and transaction.remote.ended):
-            head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
-            of_run = ThreadOfRun(
-                transaction, head, self._since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
-            )
+        if self._marks and not (thread.checkpoint_id and transaction.remote.ended):
+            if origin and origin.is_unfinished:
+                self._marks.run_continues()
+            head = replace(thread, checkpoint_id=None)
+            of_run = ThreadOfRun(transaction, head, self._since, self._marks, fork, self._run_id)
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
         transaction.memo.resumed_by.extend(self.delivery.resumed_by)
         # The ids that the thread owns are in its messages.
@@ -267,6 +271,7 @@ class Run:
         if self._must_pause:
             await self._note_pause(caller)
             if self.owns:
+                await self._mark_end(None, caller)
                 await self.transaction.save(pause=True)
                 await self._save_recording()
 
@@ -298,6 +303,7 @@ class Run:
         pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
         if self._was_rejected(error):
             await self._note_pause(caller)
+            await self._mark_end(None, caller)
             return await self._finish(None, caller) if self.owns else None
         if pauses and root.resumable:
             await self._note_pause(caller)
@@ -311,7 +317,14 @@ class Run:
             self.watcher.endings.graph_ended(root, failed=True)
         elif error is None and not pauses:
             await self._reach_end(caller)
+        await self._mark_end(error, caller)
         return await self._finish(error, caller) if self.owns else None
+
+    async def _mark_end(self, error: BaseException | None, caller: Caller) -> None:
+        if self._marks:
+            may_last = self.transaction.remote.started and not is_failure(error)
+            # The block around a run may still begin its saga, and may handle the error.
+            await self._marks.run_ends(caller, leaves_mark=may_last or not self.owns)
 
     def _was_rejected(self, error: BaseException | None) -> bool:
         """Whether LangGraph has rejected the input that was to resume the run, which then still waits for one."""

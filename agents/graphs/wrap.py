@@ -16,10 +16,11 @@ from typing import Any, Literal, TypeVar, cast
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.cache.base import BaseCache, FullKey, Namespace
 from langgraph.pregel import Pregel
-from langgraph.types import GraphOutput, Interrupt
+from langgraph.types import Command, GraphOutput, Interrupt
 from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller
+from countermand.agents.calls.entrance import Entrance
 from countermand.agents.calls.langgraph_internals import (
     CACHE,
     Graph,
@@ -52,12 +53,18 @@ _Pairs = Mapping[FullKey, tuple[object, int | None]]
 
 @dataclass(frozen=True)
 class Wrapping:
-    """The arguments of ``wrap``. ``begin`` begins a transaction of the ``application``."""
+    """The arguments of ``wrap``.
+
+    Attributes:
+        begin: Begins a transaction of the ``application``.
+        entrance: Returns where its new async runs wait. It is None for runs that were admitted before, such as served ones.
+    """
 
     application: object
     begin: Callable[[TransactionOptions], Transaction]
     options: TransactionOptions
     on_rollback: OnRollback
+    entrance: Callable[[], Entrance] | None = None
 
 
 class RunResult(dict[str, Any]):
@@ -166,6 +173,8 @@ class _Stream:
 
     async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
         """Run the graph as a saga, and yield the chunks of ``astream``."""
+        if entrance := self._entrance():
+            await entrance.enter()
         if (run := self._begin()) is None:
             async with aclosing(original(self._input, self._config, **self._options)) as chunks:
                 async for chunk in chunks:
@@ -204,6 +213,15 @@ class _Stream:
             raise
         for chunk in self._conclude(run, ending.outcome.result(), error):
             yield chunk
+
+    def _entrance(self) -> Entrance | None:
+        """Where the run waits before it starts. None if it may belong to an open saga, since those go first."""
+        wrapping = self._wrapping
+        is_nested = self._opened_in or _open(current_scope(self._config)) or task_ids(self._config)
+        may_continue = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
+        if is_nested or may_continue or wrapping.entrance is None:
+            return None
+        return wrapping.entrance()
 
     def _begin(self) -> Run | None:
         """Create the run, or return None for a graph within another graph.

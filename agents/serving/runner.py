@@ -66,7 +66,7 @@ class GraphRunner:
         context: Context,
     ) -> None:
         self.graph = servable(graph, begin)
-        self.wrapping = replace(cast("Wrapping", wrapping_of(self.graph)), begin=begin)
+        self.wrapping = replace(cast("Wrapping", wrapping_of(self.graph)), begin=begin, entrance=None)
         self.conversations = conversations
         self.feed = feed
         self.context = context

@@ -7,7 +7,7 @@ import asyncio
 import os
 import uuid
 from collections.abc import Collection, Iterable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial
@@ -208,7 +208,7 @@ class Countermand:
             None if budgets == ModelBudgets() else budgets,
             may_end_early,
         )
-        return wrap(graph, Wrapping(self, self._begin, options, on_rollback))
+        return wrap(graph, Wrapping(self, self._begin, options, on_rollback, lambda: self._running_engine().entrance))
 
     def report(self, result: object) -> SagaReport | None:
         """Return the report of the run that returned a state; None if the run had no step.
@@ -364,7 +364,7 @@ class Countermand:
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> Chat:
-            chat = Chat(
+            return Chat(
                 client=await self.client(),
                 task_queue=self.task_queue,
                 session=name,
@@ -373,10 +373,11 @@ class Countermand:
                 options=options_of(self.settings),
                 tenant=principal.tenant,
             )
-            await chat.check_unchanged(name)
-            return chat
 
-        return Conversation(connect, name, principal.user, is_named=bool(session))
+        return Conversation(connect, self._admitted, name, principal.user, is_named=bool(session))
+
+    def _admitted(self) -> AbstractAsyncContextManager[bool]:
+        return self._running_engine().admitted()
 
     async def arun_plan(self, plan: Plan, *, idempotency_key: str | None = None) -> SagaReport:
         """Run a fixed plan of this object's tools, and return its report, also after a rollback.
@@ -387,6 +388,7 @@ class Countermand:
 
         Raises:
             IdempotencyError: The plan's principal has used the key for other steps.
+            Overloaded: The plan has waited too long for Temporal, and was not started.
 
         Example::
 
@@ -400,7 +402,9 @@ class Countermand:
         client = await self.client()
         options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
         plan = plan.model_copy(update={"options": options})
-        return await execute_plan(client, plan, task_queue=self.task_queue, idempotency_key=idempotency_key)
+        return await execute_plan(
+            client, plan, task_queue=self.task_queue, idempotency_key=idempotency_key, admitted=self._admitted
+        )
 
     async def arun_batch(
         self,

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 from countermand.agents.calls.caller import blocking
@@ -19,9 +20,19 @@ class Conversation:
     """A session with a served graph; see ``Countermand.chat``. Any process can continue it by its ``session``."""
 
     def __init__(
-        self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None, *, is_named: bool
+        self,
+        connect: Callable[[], Awaitable[Chat]],
+        admitted: Callable[[], AbstractAsyncContextManager[object]],
+        session: str,
+        user: str | None,
+        *,
+        is_named: bool,
     ) -> None:
-        self.session, self._connect, self._user, self._is_named = session, connect, user, is_named
+        self.session = session
+        self._connect = connect
+        self._admitted = admitted
+        self._user = user
+        self._is_named = is_named
 
     async def asay(
         self, text: str, *, confirmed: bool = False, files: Sequence[Path] = (), idempotency_key: str | None = None
@@ -40,6 +51,7 @@ class Conversation:
         Raises:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
             IdempotencyError: The key was used for another message.
+            Overloaded: The message has waited too long for Temporal, and was not sent.
             ValueError: There is a key, but the conversation was begun without a ``session``.
         """
         if idempotency_key is not None and not self._is_named:
@@ -49,10 +61,16 @@ class Conversation:
         chat = await self._connect()
         attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
         message = Say(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
-        saying = asyncio.create_task(chat.say(message, idempotency_key))
+        saying: asyncio.Task[TurnTicket] | None = None
         try:
-            return await _result(chat, await asyncio.shield(saying))
+            async with self._admitted():
+                await chat.check_unchanged(self.session)
+                saying = asyncio.create_task(chat.say(message, idempotency_key))
+                ticket = await asyncio.shield(saying)
+            return await _result(chat, ticket)
         except asyncio.CancelledError:
+            if saying is None:
+                raise
             await chat.cancel(await saying, "its caller stopped waiting")
             await chat.result(await saying)
             raise

@@ -20,6 +20,7 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
+from typing_extensions import override
 
 from countermand import (
     Countermand,
@@ -302,6 +303,45 @@ def test_overlapping_runs_lose_no_committed_effect(
     chat.say("keep:hotel")
     chat.edit("keep:hotel", "keep:inn")
     assert held == [*left, "inn"]
+
+
+def test_a_saga_that_commits_after_an_overlapping_run_has_ended_adds_its_own_messages(sagas: Countermand) -> None:
+    thinking, booked = threading.Event(), threading.Event()
+
+    @before_model
+    def think(_state: object, _runtime: object) -> None:
+        if not thinking.is_set():
+            thinking.set()
+            booked.wait(60)
+
+    chat = chat_of(sagas, think)
+    with ThreadPoolExecutor() as pool:
+        chatting = pool.submit(chat.agent.invoke, {"messages": [""]}, chat.thread, durability="exit")
+        thinking.wait(60)
+        with sagas.transaction():
+            chat.say("keep:Rome")
+            booked.set()
+            chatting.result()
+    assert "Rome" in [message.text for message in chat.messages]
+
+
+def test_runs_that_do_not_overlap_list_no_checkpoints_and_their_marks_sort_first(sagas: Countermand) -> None:
+    listed: list[object] = []
+
+    class Saver(InMemorySaver):
+        @override
+        def list(self, config: Any, **options: Any) -> Any:
+            listed.append(config)
+            return super().list(config, **options)
+
+    saver = Saver()
+    chat = Chat(sagas.wrap(create_agent(Obedient(script=()), [keep], checkpointer=saver)))
+    for text in ("", "keep:Rome", "", "keep:Pisa", "keep:Bari"):
+        chat.say(text)
+
+    assert (held, listed) == (["Rome", "Pisa", "Bari"], [])
+    newest = max(saver.list(chat.thread), key=lambda saved: saved.checkpoint["id"])
+    assert newest.config == chat.agent.get_state(chat.thread).config
 
 
 _TURN = st.lists(st.sampled_from(["keep", "keep", "keep_if_approved", "!"]), max_size=3)

@@ -1,0 +1,93 @@
+"""``Entrance``: where new runs wait before their first node, while their process is busy with a backlog of sagas.
+
+Admission makes a run wait at its first effect. But the nodes before that take processor time too. Say they take 15 ms,
+and 100 runs arrive per second: the process would do nothing else, and commit no saga. Sync runs need no
+entrance, since their number is limited by the application's threads.
+
+If only Temporal is slow, the process has time to spare. Runs then start, and those without an effect never wait long.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
+
+from countermand.agents.calls.admission import MOST_WAITING, Admission
+
+LONG_BACKLOG = 32
+"""How many waiting sagas are enough to use every place that gets free."""
+
+_BUSY_SHARE = 0.5
+"""The share of one core from which a process counts as busy."""
+
+_BETWEEN_LOOKS = 0.02
+"""Seconds between two looks at the backlog. Only the first run of a queue looks."""
+
+_BETWEEN_SAMPLES = 1.0
+"""Seconds between two measurements of the processor time."""
+
+
+@dataclass
+class _Queue:
+    """The runs that wait on one event loop."""
+
+    length: int = 0
+    first: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class Entrance:
+    """Lets the async runs of a process start, in the order of their arrival.
+
+    Args:
+        admission: Has the backlog, the patience and the metrics.
+        is_busy: Says whether the process is short of processor time.
+    """
+
+    def __init__(self, admission: Admission, is_busy: Callable[[], bool]) -> None:
+        self._admission = admission
+        self._is_busy = is_busy
+        self._queues = WeakValueDictionary[asyncio.AbstractEventLoop, _Queue]()
+
+    async def enter(self) -> None:
+        """Wait, on the application's event loop, until a run may start. Raises ``Overloaded``."""
+        admission = self._admission
+        queue = self._queues.setdefault(asyncio.get_running_loop(), _Queue())
+        if queue.length >= MOST_WAITING and admission.is_congested:
+            raise admission.turn_away(f"{MOST_WAITING:,} other runs already wait to start")
+        arrived = time.monotonic()
+        queue.length += 1
+        try:
+            with admission.meters.waiting_in("start"):
+                async with queue.first:
+                    await self._wait_for_room(arrived)
+        finally:
+            queue.length -= 1
+
+    async def _wait_for_room(self, arrived: float) -> None:
+        # One start in an iteration of the loop, which costs microseconds if the loop is idle. If all runs shared a
+        # saturated loop, none would get as far as its first effect, and there would be no backlog to see.
+        await asyncio.sleep(0)
+        patience = self._admission.patience.total_seconds()
+        while self._is_busy() and self._admission.backlog >= LONG_BACKLOG:
+            if time.monotonic() - arrived >= patience:
+                raise self._admission.turn_away(f"it has waited {patience:g} s to start")
+            await asyncio.sleep(_BETWEEN_LOOKS)
+
+
+class ProcessorLoad:
+    """How much processor time this process has used between the last two samples."""
+
+    def __init__(self) -> None:
+        self._sampled_at = time.monotonic()
+        self._used = time.process_time()
+        self._share = 0.0
+
+    def is_high(self) -> bool:
+        """Whether the process counts as busy. Takes a sample if one is due."""
+        elapsed = time.monotonic() - self._sampled_at
+        if elapsed >= _BETWEEN_SAMPLES:
+            self._share = (time.process_time() - self._used) / elapsed
+            self._sampled_at = time.monotonic()
+            self._used = time.process_time()
+        return self._share >= _BUSY_SHARE
