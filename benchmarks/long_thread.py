@@ -2,7 +2,7 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """What ``wrap`` adds to a run without a write, by the length of its thread.
 
-The agent has a tool with an effect, and answers without it. Both threads are in one SQLite checkpointer, and take turns.
+The agent has a tool with an effect, and answers without it. It runs plain and wrapped in turns, on one SQLite file.
 """
 
 import argparse

@@ -4,9 +4,10 @@
 
 Each has one instant write. The provider's ledger judges: it must have exactly the writes of the runs that committed.
 
-``burst``: from one event loop. ``threads``: from 500 threads. ``lock``: all take one lock. ``limit``: all count against
-one daily limit. ``batch``: they are the lines of a batch. ``chats``: each is the first message of a chat. ``plans``: each
-is a plan. ``hanging``: the p95 of other runs while the undos of one provider hang, against their usual p95.
+- ``burst``: from one event loop. ``threads``: from 500 threads.
+- ``lock``: all take one lock. ``limit``: all count against one daily limit.
+- ``batch``: they are the lines of a batch. ``chats``: each is the first message of a chat. ``plans``: each is a plan.
+- ``hanging``: the p95 of other runs while the undos of one provider hang, against their usual p95.
 """
 
 import argparse

@@ -55,7 +55,7 @@ class Entrance:
         queue = self._queues.setdefault(asyncio.get_running_loop(), _Queue())
         if queue.length >= MOST_WAITING and admission.is_congested:
             raise admission.turn_away(f"{MOST_WAITING:,} other runs already wait to start")
-        arrived = time.monotonic()
+        arrived = asyncio.get_running_loop().time()
         queue.length += 1
         try:
             with admission.meters.waiting_in("start"):
@@ -70,7 +70,7 @@ class Entrance:
         await asyncio.sleep(0)
         patience = self._admission.patience.total_seconds()
         while self._is_busy() and self._admission.backlog >= LONG_BACKLOG:
-            if time.monotonic() - arrived >= patience:
+            if asyncio.get_running_loop().time() - arrived >= patience:
                 raise self._admission.turn_away(f"it has waited {patience:g} s to start")
             await asyncio.sleep(_BETWEEN_LOOKS)
 

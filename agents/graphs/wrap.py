@@ -57,7 +57,7 @@ class Wrapping:
 
     Attributes:
         begin: Begins a transaction of the ``application``.
-        entrance: Returns where its new async runs wait. It is None for runs that were admitted before, such as served ones.
+        entrance: Returns where its new async runs wait. None if they were admitted before, as served runs are.
     """
 
     application: object
@@ -173,8 +173,7 @@ class _Stream:
 
     async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
         """Run the graph as a saga, and yield the chunks of ``astream``."""
-        if entrance := self._entrance():
-            await entrance.enter()
+        await self._wait_to_start()
         if (run := self._begin()) is None:
             async with aclosing(original(self._input, self._config, **self._options)) as chunks:
                 async for chunk in chunks:
@@ -214,14 +213,13 @@ class _Stream:
         for chunk in self._conclude(run, ending.outcome.result(), error):
             yield chunk
 
-    def _entrance(self) -> Entrance | None:
-        """Where the run waits before it starts. None if it may belong to an open saga, since those go first."""
+    async def _wait_to_start(self) -> None:
+        """Wait at the entrance, unless the run may belong to an open saga: those go first."""
         wrapping = self._wrapping
         is_nested = self._opened_in or _open(current_scope(self._config)) or task_ids(self._config)
         may_continue = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
-        if is_nested or may_continue or wrapping.entrance is None:
-            return None
-        return wrapping.entrance()
+        if wrapping.entrance and not (is_nested or may_continue):
+            await wrapping.entrance().enter()
 
     def _begin(self) -> Run | None:
         """Create the run, or return None for a graph within another graph.

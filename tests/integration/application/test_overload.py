@@ -24,6 +24,8 @@ from countermand import (
     Limits,
     Money,
     Overloaded,
+    Plan,
+    PlannedStep,
     Policy,
     Principal,
     ToolRefused,
@@ -95,6 +97,26 @@ async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_pa
         await buy(sagas, desk.book, f"seat {turned_away[0]:03}")
 
     assert desk.made.count(f"seat {turned_away[0]:03}") == 1
+
+
+@pytest.mark.parametrize("way", ["chat", "plan"])
+async def test_chats_and_plans_are_turned_away_with_nothing_done(tmp_path: Path, way: str) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(desk.book, settings=impatient) as sagas:
+        served = sagas.serve(desk.agent("book:seat"), name="box-office")
+
+        async def run(what: str) -> object:
+            if way == "chat":
+                return (await sagas.chat(served).asay(what)).ending
+            return (await sagas.arun_plan(Plan(steps=(PlannedStep(tool="book", args={"what": what}),)))).state
+
+        endings = await at_once(40, run)
+
+    turned_away = [ending for ending in endings if isinstance(ending, Overloaded)]
+    assert turned_away
+    assert len(desk.made) == endings.count("committed") == 40 - len(turned_away)
 
 
 @pytest.mark.smoke

@@ -10,6 +10,7 @@ import pytest
 
 from countermand import Overloaded
 from countermand.agents.calls.admission import MOST_WAITING, Admission
+from countermand.agents.calls.entrance import LONG_BACKLOG, Entrance
 from tests.support.temporal.clock import VirtualTimeLoop
 
 P = ParamSpec("P")
@@ -117,3 +118,37 @@ async def test_sagas_that_never_answer_lose_their_places() -> None:
     await asyncio.wait_for(server.burst(10), 30)
 
     assert len(server.served) == len(hanging)
+
+
+async def run_through(entrance: Entrance, server: Server, name: str, backlogs: list[int]) -> None:
+    await entrance.enter()
+    backlogs.append(server.admission.backlog)
+    await server.request(name, is_new=True)
+
+
+@pytest.mark.parametrize(("is_busy", "longest"), [(True, LONG_BACKLOG), (False, 491)])
+@in_simulated_time
+async def test_runs_wait_to_start_only_in_a_busy_process(is_busy: bool, longest: int) -> None:
+    server = Server(work=0.05)
+    entrance = Entrance(server.admission, lambda: is_busy)
+    backlogs: list[int] = []
+
+    await asyncio.gather(*(run_through(entrance, server, str(number), backlogs) for number in range(500)))
+
+    assert server.served == [*map(str, range(500))]
+    assert longest - 1 <= max(backlogs) <= longest
+    assert asyncio.get_running_loop().time() < 1.1 * 500 * server.work
+
+
+@in_simulated_time
+async def test_a_run_that_waits_too_long_to_start_is_turned_away() -> None:
+    server = Server(work=0.05, patience=timedelta(seconds=10))
+    entrance = Entrance(server.admission, lambda: True)
+    started: list[int] = []
+
+    runs = (run_through(entrance, server, str(number), started) for number in range(500))
+    endings = await asyncio.gather(*runs, return_exceptions=True)
+
+    turned_away = [ending for ending in endings if isinstance(ending, Overloaded)]
+    assert len(started) == len(server.served) == 500 - len(turned_away)
+    assert "has waited 10 s to start" in str(turned_away[0])
