@@ -9,7 +9,7 @@ from typing import Any
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.plugin import SimplePlugin
-from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
+from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
@@ -52,6 +52,24 @@ from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 from countermand.tools.top_level import holders_of
+
+_PASSED_THROUGH = (
+    "countermand",
+    "email_validator",
+    "pydantic",
+    "pydantic_core",
+    "langchain_core",
+    "langgraph",
+    "langsmith",
+    "rfc8785",
+    "sqlalchemy",
+    "cryptography",
+    # Import hooks, which the sandbox would otherwise reload with their dependencies for each workflow.
+    "beartype",
+    "_pytest",
+    # The log formatter of LangGraph's server imports it when a workflow logs.
+    "langgraph_api",
+)
 
 
 class CountermandPlugin(SimplePlugin):
@@ -159,7 +177,7 @@ class CountermandPlugin(SimplePlugin):
                 *notifiers,
                 *tracers,
             ],
-            workflow_runner=partial(_pass_through, served),
+            workflow_runner=partial(_pass_through, _PASSED_THROUGH),
         )
 
     @override
@@ -173,11 +191,31 @@ class CountermandPlugin(SimplePlugin):
                 "pass one CountermandPlugin to Client.connect(plugins=[...]), and none to Worker(...): "
                 "a worker takes the plugin from its client"
             )
+        has_others = bool(config.get("workflows") or config.get("plugins")) or len(on_client) > 1
         config = super().configure_worker(config)
+        config["workflow_runner"] = self._with_tools(config.get("workflow_runner"), is_searched=has_others)
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
         return config
+
+    @override
+    def configure_replayer(self, config: ReplayerConfig) -> ReplayerConfig:
+        has_others = bool(config.get("workflows")) or len(config.get("plugins", ())) > 1
+        config = super().configure_replayer(config)
+        config["workflow_runner"] = self._with_tools(config.get("workflow_runner"), is_searched=has_others)
+        return config
+
+    def _with_tools(self, runner: WorkflowRunner | None, *, is_searched: bool) -> WorkflowRunner:
+        """Pass the modules of the tools' models through the sandbox, and with ``is_searched`` those that create them.
+
+        That search takes a tenth of a second in a large process. Only workflows other than ours import those modules.
+        """
+        modules = {model.__module__ for tool in self._tools.values() for model in (tool.args, tool.result)}
+        if is_searched:
+            modules |= _modules_that_create(self._tools)
+        # The sandbox imports the main program under another name.
+        return _pass_through(["__temporal_main__" if name == "__main__" else name for name in modules], runner)
 
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
@@ -194,34 +232,13 @@ class CountermandPlugin(SimplePlugin):
             await super().run_worker(worker, next)
 
 
-def _pass_through(tools: Toolset, runner: WorkflowRunner | None) -> WorkflowRunner:
-    """Pass our modules, LangGraph's and those that create the tools through the sandbox.
+def _pass_through(modules: Sequence[str], runner: WorkflowRunner | None) -> WorkflowRunner:
+    """Let sandboxed workflows share modules with their worker.
 
     A second copy of a module breaks ``except``, context variables and counters, and has other tools than the worker.
     """
     if isinstance(runner, SandboxedWorkflowRunner):
-        modules = {model.__module__ for tool in tools.values() for model in (tool.args, tool.result)}
-        modules |= _modules_that_create(tools)
-        restrictions = runner.restrictions.with_passthrough_modules(
-            # The sandbox imports the main program under another name.
-            *("__temporal_main__" if name == "__main__" else name for name in modules),
-            "countermand",
-            "email_validator",
-            "pydantic",
-            "pydantic_core",
-            "langchain_core",
-            "langgraph",
-            "langsmith",
-            "rfc8785",
-            "sqlalchemy",
-            "cryptography",
-            # Import hooks, which the sandbox would otherwise reload with their dependencies for each workflow.
-            "beartype",
-            "_pytest",
-            # The log formatter of LangGraph's server imports it when a workflow logs.
-            "langgraph_api",
-        )
-        return dataclasses.replace(runner, restrictions=restrictions)
+        return dataclasses.replace(runner, restrictions=runner.restrictions.with_passthrough_modules(*modules))
     if runner is None:
         raise ValueError("the worker passed no workflow runner to CountermandPlugin")
     return runner
