@@ -96,6 +96,12 @@ def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:
     return sorted(awaited_nodes(saved) - graph.nodes.keys())
 
 
+def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
+    """Whether a task after a checkpoint has raised such an error. Checkpointers store an error as its ``repr``."""
+    errors = [value for _, channel, value in saved.pending_writes or [] if channel == "__error__"]
+    return any(isinstance(error, kind) or str(error).startswith(f"{kind.__name__}(") for error in errors)
+
+
 def awaited_nodes(saved: CheckpointTuple) -> set[str]:
     """The nodes that a checkpoint has yet to run."""
     written = [(channel, value) for _, channel, value in saved.pending_writes or []]

@@ -1,15 +1,18 @@
 """The calls of one process that want the same lock wait here in order, and only the first few ask for it.
 
-A lock lets one saga run at a time, however many Temporal could take. If 500 calls asked at once, the last would reach
-their ``lock_timeout`` although nothing is wrong. Here, only the time counts in which the queue has not moved::
+A lock lets one saga run at a time, however many Temporal could take. If 500 calls asked at once, they would only slow
+the lock's workflow down. As in that workflow, only the time counts in which the queue has not moved::
 
-    call 9 arrives      call 3 is made      call 4 is made         the holder hangs           call 9 is refused
+    call 9 arrives      call 3 is made      call 4 is made         the holder hangs           call 9 asks
           |-------------------|-------------------|------------------- lock_timeout -------------------|
+
+The lock's table then refuses the call at once, unless the lock has moved on among the sagas of other processes.
 
 Only a saga without locks waits here. One that has a lock may be part of a deadlock, which the lock tables must see.
 """
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -35,11 +38,13 @@ class Turn:
     """A call's way through the queues of its locks.
 
     Attributes:
+        patience: The most seconds that it may spend in them.
         waited: Its seconds in them.
         stalled: How much of that counts towards its ``lock_timeout``.
         has_got_locks: Set by the call, once it was made.
     """
 
+    patience: float
     waited: float = 0
     stalled: timedelta = timedelta()
     has_got_locks: bool = False
@@ -53,16 +58,22 @@ class LockQueues:
         self._queues: dict[str, _Queue] = {}
 
     @asynccontextmanager
-    async def turn(self, names: Iterable[str], lock_timeout: timedelta) -> AsyncGenerator[Turn]:
+    async def turn(self, names: Iterable[str], lock_timeout: timedelta, *, is_new: bool) -> AsyncGenerator[Turn]:
         """Wait until a call may ask for its locks, and hold its turn while the body sends it.
 
-        The wait also ends when the call's ``lock_timeout``, or the admission's patience, is used up.
+        The wait also ends when the call's ``lock_timeout`` is used up.
+
+        Raises:
+            Overloaded: The call ``is_new``, so that it would begin its saga, and has used up the admission's patience.
         """
-        turn = Turn()
+        patience = self._admission.patience.total_seconds() if is_new else math.inf
+        turn = Turn(patience)
         async with AsyncExitStack() as stack:
             # In one order, so that two calls can't wait for each other.
             for name in sorted(names):
                 await stack.enter_async_context(self._turn_at(name, turn, lock_timeout))
+            if turn.waited >= patience:
+                raise self._admission.turn_away(f"it has waited {turn.waited:.0f} s for a lock")
             yield turn
 
     @asynccontextmanager
@@ -87,7 +98,7 @@ class LockQueues:
         loop = asyncio.get_running_loop()
         arrived = loop.time()
         may_stall = (lock_timeout - turn.stalled).total_seconds()
-        latest = arrived + self._admission.patience.total_seconds() - turn.waited
+        latest = arrived + turn.patience - turn.waited
         while not acquiring.done():
             left = min(max(arrived, queue.moved) + may_stall, latest) - loop.time()
             if left <= 0:

@@ -283,9 +283,8 @@ class StepCall:
     async def _send_in_turn(self, caller: Caller) -> Reply:
         """Send the call once it may ask for its locks, and its saga may begin. Raises ``Overloaded``."""
         engine, remote = self._transaction.engine, self._transaction.remote
-        async with engine.lock_queues.turn(self._queued_locks(), self._tool.execution.lock_timeout) as turn:
-            if turn.waited >= engine.admission.patience.total_seconds() and not remote.started:
-                raise engine.admission.turn_away(f"it has waited {turn.waited:.0f} s for a lock of {self._tool.name}")
+        lock_timeout = self._tool.execution.lock_timeout
+        async with engine.lock_queues.turn(self._queued_locks(), lock_timeout, is_new=not remote.started) as turn:
             async with remote.admitted(waited=turn.waited):
                 if caller.left:
                     raise CallerLeft

@@ -110,17 +110,10 @@ async def spent_on(
 
 
 async def _newest_first(thread: Thread, caller: Caller, first_page: int) -> AsyncGenerator[CheckpointTuple]:
-    saver, whole = thread.saver, replace(thread, checkpoint_id=None).config
-
-    def page(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401 - those of ``list``
-        return [*saver.list(whole, **options)]
-
-    async def apage(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401
-        return [saved async for saved in saver.alist(whole, **options)]
-
+    whole = replace(thread, checkpoint_id=None).config
     before, limit = None, first_page
     while True:
-        checkpoints = await caller.call(page, apage, before=before, limit=limit)
+        checkpoints = await thread.newest(whole, caller, before=before, limit=limit)
         for saved in checkpoints:
             yield saved
         if len(checkpoints) < limit:

@@ -54,8 +54,9 @@ class Marks:
             logger.info("a run could not use the marks of thread %s: %r", self._thread.id, problem)
 
     async def _newest(self, caller: Caller) -> str:
-        mark = await self._thread.read(self._at, caller)
-        return mark.checkpoint["id"] if mark else ""
+        # ``InMemorySaver.get_tuple`` would create the namespace, which would then be the first in the thread's lists.
+        marks = await self._thread.newest(self._at, caller, limit=1)
+        return marks[0].checkpoint["id"] if marks else ""
 
     async def _leave(self, caller: Caller) -> None:
         mark = empty_checkpoint()

@@ -441,6 +441,9 @@ class Run:
                 if await thread.tell(report, notice, caller, run_id=origin.run_id):
                     logger.warning("saga %s: %s", report.id, notice)
                     caller.send(_report_event(report))
+            if origin.was_turned_away and not await thread.is_answered_by(self.input, caller):
+                # Not at the end of that run, which could have been resumed instead.
+                await thread.close_calls(caller, run_id=origin.run_id)
         return stamp
 
     def _go_on_after_edit(self, thread: Thread, origin: Origin, run: str) -> None:

@@ -2,6 +2,7 @@
 # pyright: reportUnknownArgumentType=false
 """Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
 
+import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
@@ -26,6 +27,7 @@ from countermand.agents.calls.langgraph_internals import (
     NO_ANSWER,
     NO_TASK,
     Graph,
+    has_failed_with,
     has_unaddressed_answer,
     missing_nodes,
     pending_interrupts,
@@ -37,7 +39,7 @@ from countermand.agents.calls.repeats import report_of_run, rest_of
 from countermand.agents.calls.step import is_for_pending
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.driven.messages import Ended, Progress
-from countermand.saga.model.errors import CountermandError, SagaRolledBack
+from countermand.saga.model.errors import CountermandError, Overloaded, SagaRolledBack
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import (
     UNFINISHED,
@@ -67,6 +69,8 @@ WRITER = "countermand_rollback"
 
 MERGED = "countermand_merged"
 """The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+_NOT_MADE = "The run has stopped here, because the system was overloaded. This call has no result."
 
 REMEMBERED = 50
 """How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
@@ -118,6 +122,7 @@ class Origin:
         is_unfinished: A task of that run has failed, or was interrupted.
         is_paused_here: The very checkpoint that the run starts from has interrupts without an answer.
         interrupts: Those of that checkpoint; or if it has none, those that an update has come after.
+        was_turned_away: A task of that run has failed with ``Overloaded``.
         keeps_answer: It still has an earlier answer that was given without an interrupt's id.
     """
 
@@ -130,6 +135,7 @@ class Origin:
     is_unfinished: bool
     is_paused_here: bool
     interrupts: tuple[Interrupt, ...]
+    was_turned_away: bool
     keeps_answer: bool
 
 
@@ -217,12 +223,26 @@ class Thread:
             is_unfinished=bool(saved.pending_writes),
             is_paused_here=bool(newest_first[0]),
             interrupts=next(filter(None, newest_first), ()),
+            was_turned_away=has_failed_with(line[0], Overloaded),
             keeps_answer=has_unaddressed_answer(line[0]),
         )
 
     async def read(self, at: RunnableConfig, caller: Caller) -> CheckpointTuple | None:
         """Read a checkpoint."""
         return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)
+
+    async def newest(
+        self, at: RunnableConfig, caller: Caller, *, limit: int, before: RunnableConfig | None = None
+    ) -> list[CheckpointTuple]:
+        """Read the newest checkpoints of a namespace, or those ``before`` one of them; the newest first."""
+
+        def page() -> list[CheckpointTuple]:
+            return [*self.saver.list(at, before=before, limit=limit)]
+
+        async def apage() -> list[CheckpointTuple]:
+            return [saved async for saved in self.saver.alist(at, before=before, limit=limit)]
+
+        return await caller.call(page, apage)
 
     async def missing_nodes(self, graph: Graph, at: RunnableConfig, caller: Caller) -> list[str]:
         """The nodes that a checkpoint has yet to run, and that its graph lacks; also those of its subgraph nodes."""
@@ -257,6 +277,13 @@ class Thread:
         if added := closing_messages(await self.messages(caller), report, notice):
             await self.append(added, caller, {"run_id": run_id or report.id})
         return bool(added)
+
+    async def close_calls(self, caller: Caller, *, run_id: object) -> None:
+        """Answer the model's last calls as not made: providers reject a conversation in which a call has no answer."""
+        calls = unanswered_calls(await self.messages(caller)) if "messages" in self.graph.channels else {}
+        answers = [ToolMessage(_NOT_MADE, tool_call_id=id_, name=name, status="error") for id_, name in calls.items()]
+        if answers:
+            await self.append(answers, caller, {"run_id": run_id or uuid.uuid4().hex})
 
     async def messages(self, caller: Caller) -> list[Any]:
         """Read the ``messages`` of the thread's state."""

@@ -67,7 +67,7 @@ class StepLocks:
         """Take the locks of some steps of one execution, all or none. A part of ``within`` may be ``used`` already.
 
         Raises:
-            ToolBusy: Another saga holds one after ``within``, or this saga has to give way in a deadlock.
+            ToolBusy: One other saga has kept a lock for ``within``, or this saga has to give way in a deadlock.
         """
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
@@ -85,6 +85,7 @@ class StepLocks:
                     steps=names,
                     at=workflow.now(),
                     until=workflow.now() + left,
+                    patience=within,
                 )
                 asked[shard], self._step_nos[request.id] = request.id, call.step_no
                 answer = await self._wait(shard, request, left)
@@ -123,7 +124,10 @@ class StepLocks:
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
     async def _wait(self, shard: str, request: Request, within: timedelta) -> Answer:
-        """Ask for locks, and wait up to ``within`` for the table's signal. Return the last answer."""
+        """Ask for locks, and wait for the table's signal for as long as the table allows. Return the last answer.
+
+        If the table does not answer, the wait lasts ``within``.
+        """
 
         def is_decided() -> bool:
             return self._answers[request.id].state != "waiting"
@@ -132,11 +136,7 @@ class StepLocks:
             self._receive(await _ask(shard, request, self._step_nos[request.id], is_only=len(self._step_nos) == 1))
             return self._answers[request.id]
 
-        self._answers[request.id] = Answer(request=request.id, state="waiting")
-        answer = await ask()
-        # By the table's clock, since a replay may advance this workflow's differently around a local activity.
-        left = within if answer.left is None else answer.left
-        if not is_decided() and left > timedelta():
+        async def wait_for(left: timedelta, answer: Answer) -> Answer:
             timeout = asyncio.create_task(workflow.sleep(left, summary="waits for a lock"))
             try:
                 waited = timedelta()
@@ -148,6 +148,16 @@ class StepLocks:
                     answer = answer if is_decided() else await ask()
             finally:
                 timeout.cancel()
+            return answer
+
+        self._answers[request.id] = Answer(request=request.id, state="waiting")
+        answer = await ask()
+        # By the table's clock, since a replay may advance this workflow's differently around a local activity.
+        left = within if answer.left is None else answer.left
+        while not is_decided() and left > timedelta():
+            answer = await wait_for(left, answer)
+            # The table gives more time if the lock has got another holder.
+            left = answer.left or timedelta()
         return self._answers.pop(request.id)
 
     def _receive(self, answer: Answer) -> None:

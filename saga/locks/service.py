@@ -65,9 +65,11 @@ class Request(Frozen):
         workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
         steps: The names of the locks, by step key.
         at: When it was made.
-        until: When it stops waiting.
+        until: When it stops waiting, unless one of its locks gets another holder before.
+        patience: How long it waits for one holder.
         user: A digest of the saga's tenant and user.
         since: When it arrived, in Unix seconds.
+        granted: When it got its locks.
     """
 
     id: str
@@ -76,8 +78,10 @@ class Request(Frozen):
     steps: dict[str, tuple[str, ...]]
     at: datetime
     until: datetime
+    patience: timedelta = timedelta()
     user: str = ""
     since: float = 0
+    granted: datetime | None = None
 
     @property
     def names(self) -> list[str]:
@@ -160,6 +164,23 @@ class LockTable(BaseModel):
             answers[request.id] = self._decide(request, blockers, place)
         return answers
 
+    def extend_waits(self, now: datetime) -> None:
+        """Let each request wait for its ``patience`` from when one of its locks has last got another holder.
+
+        Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
+        """
+        first_holds: dict[str, Request] = {}
+        for hold in self.holds.values():
+            if hold.granted is None:
+                self.holds[hold.id] = hold.model_copy(update={"granted": now})
+            for name in hold.names:
+                first_holds.setdefault(name, self.holds[hold.id])
+        for request in self.waiting.values():
+            holds = [first_holds[name] for name in request.names if name in first_holds]
+            grants = [hold.granted for hold in holds if hold.granted and hold.owner != request.owner]
+            if grants and (until := max(grants) + request.patience) > request.until:
+                self.waiting[request.id] = request.model_copy(update={"until": until})
+
     def _decide(self, request: Request, blockers: list[tuple[str, Request]], place: int) -> Answer:
         if not blockers:
             self.holds[request.id] = self.waiting.pop(request.id)
@@ -230,7 +251,8 @@ class LocksWorkflow:
         self._unconfirmed.discard(request.id)
         table.add(request, workflow.time())
         held = Answer(request=request.id, state="granted", table=table.id)
-        return _with_time_left(self._advance(table, asking=request.id).get(request.id, held), request)
+        answer = self._advance(table, asking=request.id).get(request.id, held)
+        return _with_time_left(answer, table.waiting.get(request.id) or table.holds[request.id])
 
     @workflow.signal(name=RELEASE_LOCKS)
     def release(self, release: Release) -> None:
@@ -262,6 +284,7 @@ class LocksWorkflow:
     def _advance(self, table: LockTable, asking: str = "") -> dict[str, Answer]:
         table.waiting = {key: one for key, one in table.waiting.items() if one.until > workflow.now() or key == asking}
         answers = table.advance()
+        table.extend_waits(workflow.now())
         self._waits = [answer.wait for answer in answers.values() if answer.wait]
         for key, answer in answers.items():
             if answer.state == "granted" and key != asking:

@@ -83,7 +83,7 @@ class Execution:
 
     Args:
         timeout: The time limit of one attempt.
-        lock_timeout: How long a call waits for locks or rows that other sagas hold, before it is refused as busy.
+        lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy.
         max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
         undo_timeout: The time limit of one attempt at the undo; by default ``timeout``, and at least 10 seconds.
         undo_attempts: Attempts at the undo while the saga's caller waits; by default ``max_attempts``, and at least 5.

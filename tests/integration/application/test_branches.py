@@ -331,7 +331,8 @@ def test_runs_that_do_not_overlap_list_no_checkpoints_and_their_marks_sort_first
     class Saver(InMemorySaver):
         @override
         def list(self, config: Any, **options: Any) -> Any:
-            listed.append(config)
+            if not config["configurable"].get("checkpoint_ns"):
+                listed.append(config)
             return super().list(config, **options)
 
     saver = Saver()
@@ -340,8 +341,9 @@ def test_runs_that_do_not_overlap_list_no_checkpoints_and_their_marks_sort_first
         chat.say(text)
 
     assert (held, listed) == (["Rome", "Pisa", "Bari"], [])
+    (first,) = saver.list(chat.thread, limit=1)
     newest = max(saver.list(chat.thread), key=lambda saved: saved.checkpoint["id"])
-    assert newest.config == chat.agent.get_state(chat.thread).config
+    assert first.config == newest.config == chat.agent.get_state(chat.thread).config
 
 
 _TURN = st.lists(st.sampled_from(["keep", "keep", "keep_if_approved", "!"]), max_size=3)

@@ -11,10 +11,13 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from datetime import timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
     Cost,
@@ -31,7 +34,7 @@ from countermand import (
     ToolRefused,
     compensable,
 )
-from tests.support.own_graphs import Desk, simulated_settings
+from tests.support.own_graphs import Desk, Obedient, simulated_settings
 
 DEADLINE = 30
 MORE_THAN_A_LOOPS_THREADS = 33
@@ -71,6 +74,25 @@ async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves
     assert max(abs(desk.made.index(what) - place) for place, what in enumerate(desk.booked)) < 10
 
 
+async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: Countermand) -> None:
+    """The sagas have a lock already, so all of them wait in the lock's table. The last one waits for 7 seconds."""
+    own = Desk(locks="basket:{what}")
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, locks="slow stock", execution=Execution(lock_timeout=timedelta(seconds=5)))
+    async def take(what: str) -> dict[str, int]:
+        await asyncio.wait([asyncio.Future[None]()], timeout=0.5)
+        return desk.reserve(what)
+
+    async def order(what: str) -> None:
+        async with sagas.transaction():
+            await own.book.ainvoke({"what": what})
+            await take.ainvoke({"what": what})
+
+    assert await at_once(15, order) == [None] * 15
+    assert len(desk.booked) == len(own.booked) == 15
+
+
 async def test_all_calls_for_a_lock_that_is_kept_are_refused_after_one_timeout(sagas: Countermand) -> None:
     desk = Desk(locks="kept stock", execution=Execution(lock_timeout=timedelta(seconds=2)))
 
@@ -97,6 +119,49 @@ async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_pa
         await buy(sagas, desk.book, f"seat {turned_away[0]:03}")
 
     assert desk.made.count(f"seat {turned_away[0]:03}") == 1
+
+
+async def test_a_run_with_an_effect_is_never_turned_away_from_a_lock(tmp_path: Path) -> None:
+    own = Desk()
+    desk = Desk()
+    all_have_booked = asyncio.Barrier(8)
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    @compensable(undo=desk.cancel, locks="stock")
+    async def take(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    async def order(what: str) -> None:
+        async with sagas.transaction():
+            await own.book.ainvoke({"what": what})
+            await all_have_booked.wait()
+            await take.ainvoke({"what": what})
+
+    async with Countermand(settings=impatient) as sagas:
+        assert await at_once(8, order) == [None] * 8
+
+    assert len(desk.booked) == 8
+
+
+@pytest.mark.parametrize("again", [None, {"messages": ["book:seat"]}], ids=["resumed", "sent again"])
+async def test_a_thread_whose_call_was_turned_away_can_go_on(tmp_path: Path, again: object) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(settings=impatient) as sagas:
+        agent: Any = sagas.wrap(create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
+        endings = await at_once(60, lambda name: agent.ainvoke({"messages": ["book:seat"]}, thread_named(name)))
+        number, *_ = (number for number, ending in enumerate(endings) if isinstance(ending, Overloaded))
+        booked = len(desk.booked)
+        messages = (await agent.ainvoke(again, thread_named(f"seat {number:03}")))["messages"]
+
+    assert len(desk.booked) == booked + 1
+    for message, following in pairwise(messages):
+        assert bool(getattr(message, "tool_calls", None)) == (following.type == "tool")
+
+
+def thread_named(name: str) -> dict[str, object]:
+    return {"configurable": {"thread_id": name}}
 
 
 @pytest.mark.parametrize("way", ["chat", "plan"])
