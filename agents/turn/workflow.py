@@ -51,6 +51,9 @@ INTERRUPT = "interrupt"
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
+_LINE_LOST_AFTER = timedelta(seconds=15)
+"""The heartbeat timeout of a batch's line. Nobody waits for one line, and all their heartbeats would slow Temporal."""
+
 _FIRST_PAUSE = timedelta(milliseconds=100)
 _LONGEST_RUN = timedelta(days=365)
 
@@ -150,7 +153,7 @@ class GraphTurn(ApplicationSaga):
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
-        self._heartbeat_timeout = HEARTBEAT_TIMEOUT
+        self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else _LINE_LOST_AFTER
 
     @workflow.run
     @override

@@ -60,7 +60,8 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     attempts = max(1, (execution.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
     queue = step.call.queue
     # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
-    patience = _ONLY_ATTEMPT_LOST_AFTER if step.adoptable else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
+    can_be_repeated_elsewhere = step.adoptable and attempts > 1
+    patience = _ONLY_ATTEMPT_LOST_AFTER if can_be_repeated_elsewhere else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
     silence = HEARTBEAT_TIMEOUT if attempts > 1 and (step.adoptable or not queue) else patience
     try:
         return await _start_forward(step, attempts=attempts, silence=silence, patience=patience)
