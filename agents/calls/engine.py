@@ -28,7 +28,7 @@ from countermand.agents.calls.lock_queues import LockQueues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.execution.attempts import CALLER_LEFT, Attempts, LateResult, await_call, threads_of_attempt
 from countermand.saga.history.runs import closed_sagas_of
-from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, STEP_ID, UNAVAILABLE, StepInput
+from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.retries import ADMISSION_TIMEOUT
@@ -75,12 +75,26 @@ class Handoff:
         self.script_tools = [each.tool for each in definition.script_tools]
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False
+        self._newest_sending = -1
         self.only_evidence: LateResult | None = None
 
     @property
     def is_running(self) -> bool:
         """Whether the caller is running the tool's code."""
         return any(attempt.outcome.running() for attempt in self._attempts)
+
+    def receive(self, step: StepInput) -> bool:
+        """Note an activity of the call, and return whether it may make the call.
+
+        Say activity 0 is delayed until its saga gives it up, and sends activity 1 with ``if_lost``. Whichever of the
+        two arrives first makes the call, and the other one does not.
+        """
+        is_overtaken = step.sending < self._newest_sending
+        has_previous = step.if_lost and self._newest_sending >= step.sending - 1
+        if is_overtaken or has_previous:
+            return False
+        self._newest_sending = step.sending
+        return True
 
     def close(self) -> None:
         """Refuse every attempt that the caller has not begun."""
@@ -144,9 +158,11 @@ class ToolActivities:
             return await self.recorded(given)
         step = _step_in(given)
         handoff = self.handoffs.get(step.call.request or "")
-        if handoff is None:
+        if handoff is None and not step.if_lost:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+        if handoff is None or not handoff.receive(step):
+            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
         self.enter_application()
         call = asyncio.create_task(activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step))
         try:

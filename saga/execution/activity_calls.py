@@ -13,6 +13,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.model.activity_inputs import (
+    NOT_LOST,
     REFUSED,
     STEP,
     PriceInput,
@@ -59,6 +60,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     # Temporal takes 0 for no limit.
     attempts = max(1, (execution.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
     queue = step.call.queue
+    request = step.call.request
     # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
     can_be_repeated_elsewhere = step.adoptable and attempts > 1
     patience = _ONLY_ATTEMPT_LOST_AFTER if can_be_repeated_elsewhere else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
@@ -67,14 +69,38 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         return await _start_forward(step, attempts=attempts, silence=silence, patience=patience)
     except ActivityError as error:
         is_wanted = not (step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None)
-        if not (is_wanted and silence == HEARTBEAT_TIMEOUT and queue == step.call.queue and missed_heartbeat(error)):
+        if not (is_wanted and queue == step.call.queue and missed_heartbeat(error)):
+            raise
+        # A run that has adopted the call does not know what the lost run has received.
+        if queue is not None and attempts == 1 and request == step.call.request:
+            return await _send_again_if_lost(step, error, silence=silence)
+        if silence != HEARTBEAT_TIMEOUT:
             raise
     # Its workers may be slow, and not dead.
     step.stray_attempt = True
     return await _start_forward(step, attempts=1, silence=SLOW_HEARTBEAT_TIMEOUT, patience=patience)
 
 
-async def _start_forward(step: Step, *, attempts: int, silence: timedelta, patience: timedelta) -> StepOutput:
+async def _send_again_if_lost(step: Step, unanswered: ActivityError, *, silence: timedelta) -> StepOutput:
+    """Make a call that has no further attempt, if its process confirms that it has never received the call.
+
+    Under load, Temporal may record that a worker has taken a task, and then fail to deliver it.
+
+    Raises:
+        ActivityError: ``unanswered``, unless the call was lost; otherwise that of the call.
+    """
+    try:
+        return await _start_forward(step, attempts=1, silence=silence, patience=_CALLER_GONE, if_lost=True)
+    except ActivityError as error:
+        step.caller_gone = _was_not_taken(error)
+        if step.caller_gone or (isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST):
+            raise unanswered from unanswered.cause
+        raise
+
+
+async def _start_forward(
+    step: Step, *, attempts: int, silence: timedelta, patience: timedelta, if_lost: bool = False
+) -> StepOutput:
     """Run the activity of a call.
 
     Args:
@@ -82,10 +108,16 @@ async def _start_forward(step: Step, *, attempts: int, silence: timedelta, patie
         attempts: The most attempts.
         silence: The heartbeat timeout.
         patience: How long the call waits on the queue of a single process.
+        if_lost: As in ``StepInput``.
     """
+    given = StepInput(
+        call=step.call, args=step.args, repeated=step.stray_attempt, sending=step.sendings, if_lost=if_lost
+    )
+    if step.call.queue is not None:
+        step.sendings += 1
     step.attempts = workflow.start_activity(
         step.tool.name,
-        StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
+        given,
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
@@ -199,10 +231,14 @@ async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -
         try:
             return await execute(task_queue=step.call.queue, schedule_to_start_timeout=_CALLER_GONE)
         except ActivityError as error:
-            if not (isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START):
+            if not _was_not_taken(error):
                 raise
             step.caller_gone = True
     return await execute()
+
+
+def _was_not_taken(error: ActivityError) -> bool:
+    return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
 
 
 def _retries(attempts: int, *, first_pause: float = 0.2) -> RetryPolicy:

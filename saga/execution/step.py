@@ -138,6 +138,7 @@ class Step:
         partly_done: The tool has reported that the call had only a part of its effect.
         caller_gone: The process that made the call takes no more work.
         lease: How long that process may be silent before it counts as dead.
+        sendings: How many activities its call has had on the queue of that process.
         adoptable: If that process is lost, another one sends the call again.
         orphaned: That process is lost, and no other has sent the call yet.
         attempts: The activity of its forward call.
@@ -175,6 +176,7 @@ class Step:
     partly_done: bool = False
     caller_gone: bool = False
     lease: timedelta = timedelta()
+    sendings: int = 0
     adoptable: bool = False
     orphaned: bool = False
     attempts: "asyncio.Task[StepOutput] | None" = field(default=None, repr=False)

@@ -2,6 +2,7 @@
 
 import re
 from datetime import timedelta
+from operator import not_
 from typing import Annotated, Literal
 
 from pydantic import Field, JsonValue
@@ -30,6 +31,9 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
 
+NOT_LOST = "NotLost"
+"""The failure of an activity with ``if_lost``, whose process can't rule out that it has received the previous one."""
+
 NOT_CALLED = "not_called"
 """The detail of a ``REFUSED`` failure whose call has not reached its provider."""
 
@@ -54,13 +58,18 @@ MAX_CALLS = 50
 class StepInput(Frozen):
     """The input of a forward call or a probe; where ``left_out`` is set, the probe reads the arguments from history.
 
-    ``repeated`` is set if the call was attempted before a reset of the workflow.
+    Attributes:
+        repeated: The call was attempted before a reset of the workflow.
+        sending: For a call on the queue of a single process, how many activities it has had before this one.
+        if_lost: The call must be made only if that process has not received the previous one of those activities.
     """
 
     call: StepContext
     args: JsonObject
     left_out: Reference = None
     repeated: bool = False
+    sending: int = Field(default=0, exclude_if=not_)
+    if_lost: bool = Field(default=False, exclude_if=not_)
 
 
 class CallFailure(Frozen):

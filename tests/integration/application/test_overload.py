@@ -18,6 +18,9 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
+from temporalio import activity
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
+from typing_extensions import override
 
 from countermand import (
     Cost,
@@ -31,9 +34,12 @@ from countermand import (
     PlannedStep,
     Policy,
     Principal,
+    SagaRolledBack,
     ToolRefused,
     compensable,
 )
+from countermand.saga.model.activity_inputs import StepInput
+from countermand.testing.playing import ToolInterceptor
 from tests.support.own_graphs import Desk, Obedient, simulated_settings
 
 DEADLINE = 30
@@ -228,6 +234,50 @@ async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
     await rollbacks
 
     assert (priced.booked, undone_meanwhile, hanging.booked) == (["room"], [], [])
+
+
+class Delay(ToolInterceptor):
+    """Holds up the first activity of each call, without heartbeats: ``lost`` before its code, any other after it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_sent_again = asyncio.Event()
+        self.has_arrived = asyncio.Event()
+
+    @override
+    async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        if activity.info().activity_type != "book":
+            return await inner.execute_activity(given)
+        raw: Any = given.args[0]
+        step = activity.payload_converter().from_payload(raw[0].payload, StepInput)
+        if step.if_lost:
+            answer = await inner.execute_activity(given)
+            self.is_sent_again.set()
+            await self.has_arrived.wait()
+            return answer
+        if step.args["what"] != "lost":
+            await inner.execute_activity(given)
+            await asyncio.Event().wait()
+        await self.is_sent_again.wait()
+        try:
+            return await inner.execute_activity(given)
+        finally:
+            self.has_arrived.set()
+
+
+@pytest.mark.real_temporal
+async def test_a_call_that_temporal_has_not_delivered_is_sent_again_and_no_other(sagas: Countermand) -> None:
+    desk = Desk()
+    shop = Countermand(name="slow-shop", settings=sagas.settings, lease=timedelta(seconds=10))
+    shop.interceptors.append(Delay())
+
+    async with shop:
+        calls = (buy(shop, desk.book, what) for what in ("lost", "unanswered"))
+        lost, unanswered = await asyncio.gather(*calls, return_exceptions=True)
+
+    assert sorted(desk.made) == ["lost", "unanswered"]
+    assert lost is None
+    assert isinstance(unanswered, SagaRolledBack)
 
 
 async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) -> None:

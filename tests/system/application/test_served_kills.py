@@ -47,7 +47,7 @@ async def stop(*workers: asyncio.subprocess.Process) -> None:
 
 
 def graph_of(sagas: Countermand, kind: str) -> ServedGraph:
-    return ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30))
+    return ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=15))
 
 
 @asynccontextmanager

@@ -14,11 +14,13 @@ from countermand.saga.model.locks import lock_names, loses_deadlock
 from countermand.saga.model.types import JsonObject
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
+PATIENCE = timedelta(seconds=30)
 
 
 def ask(table: LockTable, owner: str, names: str, *, at: datetime = NOW) -> str:
     key = f"{owner}:{names}"
-    request = Request(id=f"{key}@{at}", owner=owner, workflow_id=owner, steps={key: tuple(names)}, at=at, until=at)
+    steps = {key: tuple(names)}
+    request = Request(id=f"{key}@{at}", owner=owner, workflow_id=owner, steps=steps, at=at, until=at, patience=PATIENCE)
     table.add(request, now=0)
     table.advance()
     return "granted" if request.id in table.holds else "waiting"
@@ -46,6 +48,24 @@ def test_only_the_holder_of_a_lock_overtakes_its_queue() -> None:
     states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "ac")]]
 
     assert states == ["granted", "waiting", "waiting", "granted"]
+
+
+def test_only_a_new_holder_of_its_lock_extends_a_wait() -> None:
+    table = LockTable(id="table")
+    for owner, names in [("1", "a"), ("2", "a"), ("3", "a")]:
+        ask(table, owner, names)
+
+    def last_waits_until(*, after: int) -> timedelta:
+        table.advance()
+        table.extend_waits(NOW + timedelta(seconds=after))
+        return table.waiting[f"3:a@{NOW}"].until - NOW
+
+    assert last_waits_until(after=0) == PATIENCE
+    ask(table, "1", "ab")
+    ask(table, "4", "c")
+    assert last_waits_until(after=10) == PATIENCE
+    table.release(Release(keys=("1:a", "1:ab"), at=NOW))
+    assert last_waits_until(after=20) == timedelta(seconds=20) + PATIENCE
 
 
 def test_a_late_release_spares_the_hold_of_a_revocation() -> None:
