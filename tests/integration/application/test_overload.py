@@ -237,7 +237,7 @@ async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
 
 
 class Delay(ToolInterceptor):
-    """Holds up the first activity of each call, without heartbeats: ``lost`` before its code, any other after it."""
+    """Holds up a call's first activity without heartbeats: ``undelivered`` before its code, any other after it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -255,7 +255,7 @@ class Delay(ToolInterceptor):
             self.is_sent_again.set()
             await self.has_arrived.wait()
             return answer
-        if step.args["what"] != "lost":
+        if step.args["what"] != "undelivered":
             await inner.execute_activity(given)
             await asyncio.Event().wait()
         await self.is_sent_again.wait()
@@ -272,11 +272,11 @@ async def test_a_call_that_temporal_has_not_delivered_is_sent_again_and_no_other
     shop.interceptors.append(Delay())
 
     async with shop:
-        calls = (buy(shop, desk.book, what) for what in ("lost", "unanswered"))
-        lost, unanswered = await asyncio.gather(*calls, return_exceptions=True)
+        calls = (buy(shop, desk.book, what) for what in ("undelivered", "unanswered"))
+        undelivered, unanswered = await asyncio.gather(*calls, return_exceptions=True)
 
-    assert sorted(desk.made) == ["lost", "unanswered"]
-    assert lost is None
+    assert sorted(desk.made) == ["unanswered", "undelivered"]
+    assert undelivered is None
     assert isinstance(unanswered, SagaRolledBack)
 
 
