@@ -28,7 +28,6 @@ from statistics import quantiles
 from typing import Any
 
 from langchain.agents import create_agent
-from langchain_core.tools import BaseTool
 from own_graph import application, timed
 
 from countermand import (
@@ -45,6 +44,7 @@ from countermand import (
     compensable,
 )
 from countermand.testing import ScriptedModel
+from countermand.tools.langchain.saga_tool import SagaTool
 
 SIZES = {
     "burst": 5_000,
@@ -68,7 +68,7 @@ def refund() -> None:
     SOLD.pop()
 
 
-def tool_for(scenario: str) -> BaseTool:
+def tool_for(scenario: str) -> SagaTool:
     price = Cost(lambda: Money(amount=100, currency="eur"))
 
     @compensable(undo=refund, locks="stock" if scenario == "lock" else (), cost=price if scenario in PRICED else None)
@@ -86,7 +86,7 @@ async def hold(show: str) -> str:
     return show
 
 
-def agent_for(scenario: str, sagas: Countermand, sell: BaseTool) -> Any:  # noqa: ANN401 - a graph
+def agent_for(scenario: str, sagas: Countermand, sell: SagaTool) -> Any:  # noqa: ANN401 - a graph
     policy = Policy(limits=Limits(day=Limit(count=1_000_000))) if scenario in PRICED else None
     model = ScriptedModel.calling("sell", {"show": "Peer Gynt"})
     return sagas.wrap(create_agent(model, [sell]), policy=policy)

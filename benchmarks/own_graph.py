@@ -24,7 +24,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from langchain_core.tools import BaseTool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph_app import (
     BOOKINGS,
@@ -48,6 +47,7 @@ from temporalio.worker import Worker
 from countermand import Countermand, Settings, compensable, read_only
 from countermand.saga.audit.keys import create_development_key
 from countermand.testing import temporal_local
+from countermand.tools.langchain.saga_tool import SagaTool
 
 Run = Callable[[], Awaitable[object]]
 PEER, CONCURRENCY, DBOS = "temporalio_langgraph", 16, "dbos==3.9.0"
@@ -171,7 +171,7 @@ async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict
 
 
 @asynccontextmanager
-async def application(folder: Path, *tools: BaseTool) -> AsyncGenerator[tuple[Countermand, Settings]]:
+async def application(folder: Path, *tools: SagaTool) -> AsyncGenerator[tuple[Countermand, Settings]]:
     """An application with the defaults, on a Temporal server that its peers can share."""
     async with temporal_local() as client:
         create_development_key(folder)

@@ -1,5 +1,5 @@
 # LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
 """Load changes only latency: runs wait for Temporal, for a lock and for a thread, and no healthy one fails.
 
 ``benchmarks/overload.py`` has the full sizes.
