@@ -102,7 +102,7 @@ def counted(endings: Counter[str]) -> Generator[None]:
     except SagaRolledBack as error:
         endings[f"{error.report.state}: {error.report.cause and error.report.cause.message}"] += 1
     except Exception as error:  # noqa: BLE001 - it is a result of the benchmark
-        endings[type(error).__name__] += 1
+        endings[f"{type(error).__name__}: {error.__cause__!r}"] += 1
     else:
         endings["committed"] += 1
 

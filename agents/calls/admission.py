@@ -41,6 +41,9 @@ _LONGEST_STAY = 5.0
 _RECENT = 10.0
 """Seconds for which an accepted request shows that Temporal and the workers are up."""
 
+_RECENT_IN_BURST = 60.0
+"""The same while requests wait here. A process that gets little processor time may pause for half that long."""
+
 Queue = Literal["start", "new", "open", "lock"]
 """What is waited for: the start of a run; a place, for a new saga or an open one; or a turn at a lock."""
 
@@ -98,8 +101,10 @@ class Admission:
     @property
     def is_congested(self) -> bool:
         """Whether Temporal is known to be up, but has more requests than it takes in time."""
-        is_up = _now() - self._accepted_at < _RECENT
-        return is_up and bool(self._open or self._new or _now() - self._shrunk_at < _RECENT)
+        since_accepted = _now() - self._accepted_at
+        if self._open or self._new:
+            return since_accepted < _RECENT_IN_BURST
+        return since_accepted < _RECENT and _now() - self._shrunk_at < _RECENT
 
     @property
     def backlog(self) -> int:

@@ -8,6 +8,7 @@ If only Temporal is slow, the process has time to spare. Runs then start, and th
 """
 
 import asyncio
+import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,6 +21,9 @@ LONG_BACKLOG = 32
 
 _BUSY_SHARE = 0.5
 """The share of one core from which a process counts as busy."""
+
+_BUSY_MACHINE = 2
+"""The load average for each core above which a process counts as busy, however little time it gets."""
 
 _BETWEEN_LOOKS = 0.02
 """Seconds between two looks at the backlog. Only the first run of a queue looks."""
@@ -76,18 +80,20 @@ class Entrance:
 
 
 class ProcessorLoad:
-    """How much processor time this process has used between the last two samples."""
+    """Whether this process has used much processor time between the last two samples, or has had to wait for it."""
 
     def __init__(self) -> None:
         self._sampled_at = time.monotonic()
         self._used = time.process_time()
-        self._share = 0.0
+        self._is_high = False
 
     def is_high(self) -> bool:
         """Whether the process counts as busy. Takes a sample if one is due."""
         elapsed = time.monotonic() - self._sampled_at
         if elapsed >= _BETWEEN_SAMPLES:
-            self._share = (time.process_time() - self._used) / elapsed
+            share = (time.process_time() - self._used) / elapsed
+            is_starved = hasattr(os, "getloadavg") and os.getloadavg()[0] > _BUSY_MACHINE * (os.cpu_count() or 1)
+            self._is_high = share >= _BUSY_SHARE or is_starved
             self._sampled_at = time.monotonic()
             self._used = time.process_time()
-        return self._share >= _BUSY_SHARE
+        return self._is_high

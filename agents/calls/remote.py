@@ -372,7 +372,12 @@ class RemoteSaga:
         options = self._engine.options.model_copy(update={"visibility": False} if self.start.dry_run else {})
         start = self.start.model_copy(update={"options": options})
         driven = self._driven = self._driven or DrivenTransaction(
-            client, self.id, start, task_queue=self._engine.task_queue, admit=self._in_place
+            client,
+            self.id,
+            start,
+            task_queue=self._engine.task_queue,
+            admit=self._in_place,
+            is_congested=lambda: self._engine.admission.is_congested,
         )
         # A query may have come before the saga's policy and principal were known.
         driven.start = start

@@ -2,10 +2,10 @@
 
 import asyncio
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from temporalio.client import (
     Client,
@@ -17,6 +17,7 @@ from temporalio.client import (
 )
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, ModelRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import HAS_ENDED, ApplicationSaga
@@ -24,11 +25,21 @@ from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.transaction import STATUS
 
+T = TypeVar("T")
+
 _IN_FLIGHT = 8
 """Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
 
 _QUERY_TIMEOUT = timedelta(seconds=10)
 _ACCEPTED: Final = WorkflowUpdateStage.ACCEPTED
+
+_TOO_SLOW = {
+    RPCStatusCode.CANCELLED,
+    RPCStatusCode.DEADLINE_EXCEEDED,
+    RPCStatusCode.RESOURCE_EXHAUSTED,
+    RPCStatusCode.UNAVAILABLE,
+}
+"""The errors with which an overloaded server fails a request."""
 
 
 class DrivenTransaction:
@@ -40,6 +51,7 @@ class DrivenTransaction:
         start: How it runs.
         task_queue: The queue of the workers that serve its tools.
         admit: Surrounds each update until the saga has accepted it, and may make it wait.
+        is_congested: Says whether Temporal is known to be up, but slow. An update that fails is then sent again.
     """
 
     def __init__(
@@ -50,12 +62,14 @@ class DrivenTransaction:
         *,
         task_queue: str,
         admit: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        is_congested: Callable[[], bool] = lambda: False,
     ) -> None:
         self.id = saga_id
         self._client, self.start, self._task_queue = client, start, task_queue
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
         self._started = bool(start.client)
         self._admit = admit
+        self._is_congested = is_congested
         self._accepted_calls = 0
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
@@ -94,6 +108,9 @@ class DrivenTransaction:
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
         request = request.model_copy(update={"client": self.start.client})
+        return await self._despite_congestion(lambda: self._end(request))
+
+    async def _end(self, request: EndRequest) -> Ended:
         async with self._admit():
             accepting = self.handle.start_update(
                 "countermand.end", request, wait_for_stage=_ACCEPTED, result_type=Ended
@@ -145,6 +162,16 @@ class DrivenTransaction:
         return await self.handle.start_update(update, request, wait_for_stage=_ACCEPTED, id=id_, result_type=Reply)
 
     async def _reply(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
-        reply = await if_found(self._send(update, request, id_))
+        reply = await self._despite_congestion(lambda: if_found(self._send(update, request, id_)))
         self._started = True
         return reply or Reply(error=HAS_ENDED, ended=await self.handle.result())
+
+    async def _despite_congestion(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an update for as long as only load explains its errors. The saga carries it out once."""
+        while True:
+            try:
+                return await send()
+            except (RPCError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
+                failure = error if isinstance(error, RPCError) else error.__cause__
+                if not (isinstance(failure, RPCError) and failure.status in _TOO_SLOW and self._is_congested()):
+                    raise

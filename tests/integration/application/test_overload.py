@@ -8,7 +8,8 @@
 import asyncio
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from contextvars import Context
 from datetime import timedelta
 from itertools import pairwise
@@ -19,6 +20,7 @@ import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import activity
+from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
@@ -38,6 +40,8 @@ from countermand import (
     ToolRefused,
     compensable,
 )
+from countermand.saga.driven.client import DrivenTransaction
+from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.activity_inputs import StepInput
 from countermand.testing.playing import ToolInterceptor
 from tests.support.own_graphs import Desk, Obedient, simulated_settings
@@ -234,6 +238,32 @@ async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
     await rollbacks
 
     assert (priced.booked, undone_meanwhile, hanging.booked) == (["room"], [], [])
+
+
+async def test_an_update_that_a_congested_server_fails_is_repeated_and_carried_out_once(sagas: Countermand) -> None:
+    desk = Desk()
+    errors = [RPCError("too slow", RPCStatusCode.DEADLINE_EXCEEDED, b"")]
+
+    @asynccontextmanager
+    async def losing_first_answer() -> AsyncGenerator[None]:
+        yield
+        if errors:
+            raise errors.pop()
+
+    async with Countermand(desk.book, name="congested", settings=sagas.settings) as shop:
+        driven = DrivenTransaction(
+            await shop.client(),
+            f"congested-{time.time_ns()}",
+            OpenTransaction(lease=timedelta(seconds=DEADLINE)),
+            task_queue=shop.task_queue,
+            admit=losing_first_answer,
+            is_congested=lambda: True,
+        )
+        details = CallDetails(identity="seat", tool=describe(desk.book.declaration))
+        await driven.call(CallRequest(id="first", tool="book", args={"what": "seat"}, details=details))
+        await driven.end(EndRequest(commit=True))
+
+    assert (errors, desk.made, desk.booked) == ([], ["seat"], ["seat"])
 
 
 class Delay(ToolInterceptor):

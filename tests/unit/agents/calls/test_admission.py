@@ -152,3 +152,17 @@ async def test_a_run_that_waits_too_long_to_start_is_turned_away() -> None:
     turned_away = [ending for ending in endings if isinstance(ending, Overloaded)]
     assert len(started) == len(server.served) == 500 - len(turned_away)
     assert "has waited 10 s to start" in str(turned_away[0])
+
+
+@in_simulated_time
+async def test_a_server_that_accepts_nothing_for_a_minute_no_longer_counts_as_congested() -> None:
+    server = Server(work=0.05)
+    burst = asyncio.create_task(server.burst(500))
+    await asyncio.sleep(1)
+
+    server.work = 3_600
+    await asyncio.sleep(30)
+    assert server.admission.is_congested
+    await asyncio.sleep(35)
+    assert not server.admission.is_congested
+    burst.cancel()
