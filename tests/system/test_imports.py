@@ -6,6 +6,7 @@ import sys
 import pytest
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("imported", "absent"),
     [

@@ -45,7 +45,7 @@ def test_the_base_install_is_small(wheel: Path) -> None:
     assert len(added) <= 32, sorted(added)
 
 
-@pytest.mark.sampled(every=4)
+@pytest.mark.full_only(like="test_the_base_install_is_small")
 @pytest.mark.parametrize("package", ["chainlit", "streamlit", "langfuse", "celery[redis]"])
 def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> None:
     name = package.partition("[")[0]

@@ -294,6 +294,7 @@ def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
     assert agency.rows == {}
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
     agency = Agency()
 
@@ -308,6 +309,7 @@ def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
     assert (agency.rows, agency.seats) == ({}, 95)
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 @pytest.mark.parametrize("takes_a_seat", [False, True])
 def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_seat: bool) -> None:
     agency, writers = Agency(rows={1: "old address"}), list[tuple[str, str]]()
@@ -333,6 +335,7 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
     assert (agency.rows, agency.seats) == ({1: "old address"}, 99)
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     agency = Agency()
 
@@ -347,6 +350,7 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     assert "several bookings match" in report.trials[-1].fix
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("flaw", "shown"),
@@ -378,6 +382,7 @@ def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
     assert shown in str(report)
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("repaired", [False, True])
 @pytest.mark.parametrize("shape", ["a row in a list", "a text"])
@@ -393,6 +398,7 @@ def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
     assert [bool(trial.fix) for trial in report.trials] == [False, not repaired]
 
 
+@pytest.mark.full_only(like="test_a_planted_fault_is_found")
 def test_a_value_that_follows_from_all_bookings_belongs_to_no_customer() -> None:
     agency = Agency()
 
@@ -416,6 +422,7 @@ def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
         check(sagas, order, state=agency.state, faults=[Fault.KILL])
 
 
+@pytest.mark.full_only(like="test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message")
 def test_a_conversation_that_does_not_commit_is_an_error() -> None:
     agency = Agency()
 

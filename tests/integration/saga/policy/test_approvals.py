@@ -197,7 +197,8 @@ async def test_two_requests_of_one_message_are_decided_separately(
     result = await turn.result()
 
     outcomes = [step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"]
-    assert outcomes == ["refused", "done"]
+    # A call becomes a step when it is sent again, so their order depends on which decision arrives first.
+    assert sorted(map(str, outcomes)) == ["done", "refused"]
     assert [step.tool for step in result.saga.steps].count("quote_order") == 2
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 1
 

@@ -147,6 +147,7 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
     assert await saga_env.world.active_effects() == []
 
 
+@pytest.mark.full_only(like="test_a_declined_card_uses_up_nothing_of_the_day")
 async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     model = script(QUOTE, declined, CHARGE, BYE)

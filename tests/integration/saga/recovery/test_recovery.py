@@ -110,6 +110,7 @@ async def test_a_terminated_recovery_is_resumed(saga_env: DemoEnv) -> None:
     assert operations.count("cloud.terminate_cluster") == 1
 
 
+@pytest.mark.full_only(like="test_a_terminated_recovery_is_resumed")
 async def test_a_saga_reset_after_its_recovery_and_terminated_again_is_recovered_again(
     saga_env: DemoEnv,
 ) -> None:

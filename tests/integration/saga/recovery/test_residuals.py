@@ -124,6 +124,7 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     assert await active_kinds(saga_env) == ["route"]
 
 
+@pytest.mark.full_only(like="test_terminated_residuals_are_resumed_with_their_decisions")
 async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     # Before their first workflow task there is nothing to resume from.

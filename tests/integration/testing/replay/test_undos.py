@@ -33,7 +33,7 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
     assert (agency.requests, agency.rows) == (6, booked)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("kind", "sold_out", "bug", "problem"),
     [

@@ -10,6 +10,7 @@ from tests.support.breaking_changes import BREAKS
 from tests.support.changed_tree import copy_with, run_in
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", BREAKS)
 def test_a_change_that_would_break_running_sagas_is_reported(name: str, tmp_path: Path) -> None:
     changed = BREAKS[name]
