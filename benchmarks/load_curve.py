@@ -98,7 +98,10 @@ async def print_point(folder: Path, contender: str, rate: int) -> None:
 def measure(contender: str, rate: int) -> Point:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         command = [sys.executable, __file__, "--point", folder, contender, str(rate)]
-        point = Point(**json.loads(subprocess.check_output(command)))  # noqa: S603 - this file
+        printed = subprocess.check_output(command, text=True)  # noqa: S603 - this file
+    # Temporal's SDK logs to standard output when a peer is overloaded.
+    (line,) = (line for line in printed.splitlines() if line.startswith('{"contender"'))
+    point = Point(**json.loads(line))
     print(point, file=sys.stderr)
     return point
 
