@@ -111,14 +111,16 @@ async def spent_on(
 
 async def _newest_first(thread: Thread, caller: Caller, first_page: int) -> AsyncGenerator[CheckpointTuple]:
     whole = replace(thread, checkpoint_id=None).config
-    before, limit = None, first_page
+    before = None
+    limit = first_page
     while True:
         checkpoints = await thread.newest(whole, caller, before=before, limit=limit)
         for saved in checkpoints:
             yield saved
         if len(checkpoints) < limit:
             return
-        before, limit = checkpoints[-1].config, min(2 * limit, _LARGEST_PAGE)
+        before = checkpoints[-1].config
+        limit = min(2 * limit, _LARGEST_PAGE)
 
 
 @dataclass
