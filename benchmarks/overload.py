@@ -28,6 +28,7 @@ from statistics import quantiles
 from typing import Any
 
 from langchain.agents import create_agent
+from langchain_core.tools import StructuredTool
 from own_graph import application, timed
 
 from countermand import (
@@ -71,13 +72,18 @@ def refund() -> None:
 def tool_for(scenario: str) -> SagaTool:
     price = Cost(lambda: Money(amount=100, currency="eur"))
 
-    @compensable(undo=refund, locks="stock" if scenario == "lock" else (), cost=price if scenario in PRICED else None)
-    async def sell(show: str) -> str:
+    def sell(show: str) -> str:
         """Sell a ticket."""
         SOLD.append(show)
         return show
 
-    return sell
+    async def asell(show: str) -> str:
+        return sell(show)
+
+    declare = compensable(
+        undo=refund, locks="stock" if scenario == "lock" else (), cost=price if scenario in PRICED else None
+    )
+    return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 
 
 @compensable(undo=lambda: RECOVERED.wait())  # noqa: PLW0108 - an undo's parameters are matched by name

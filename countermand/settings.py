@@ -18,6 +18,26 @@ WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
 
 PREFIX = "COUNTERMAND_"
 
+TEST_FOLDER = "COUNTERMAND_TEST_FOLDER"
+"""The variable that confines a process to embedded servers in this folder. The pytest plugin sets it."""
+
+OF_BEHAVIOUR = frozenset(
+    {
+        "task_queue",
+        "max_activity_retries",
+        "heal_hours",
+        "admission_seconds",
+        "provider_rates",
+        "model",
+        "model_prices",
+        "sandbox",
+    }
+)
+"""The settings that control how sagas behave. Others may name a server, a database or a person."""
+
+_OF_CODE = frozenset({"graph", "tools", "drain_seconds", "record_runs"})
+_OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
+
 _LAST_PORT = 65535
 
 Queues = Literal["all", "chats", "swarms"]
@@ -151,6 +171,20 @@ def _with_profile(given: dict[str, object]) -> dict[str, object]:
         raise SettingsInvalid(f"{PREFIX}TEMPORAL_PROFILE={name!r}: {error}") from error
     from_profile = {"temporal_host": profile.address, "namespace": profile.namespace}
     return {name: value for name, value in from_profile.items() if value} | given
+
+
+def _confined(given: dict[str, object]) -> dict[str, object]:
+    """In a test, drop the settings that may name production's servers, unless they are declared to be for tests."""
+    folder = os.environ.get(TEST_FOLDER)
+    if not folder:
+        return given
+    allowed = OF_BEHAVIOUR | _OF_CODE
+    if str(given.get("test_server")).lower() in {"1", "true", "yes", "on"}:
+        if str(given.get("state_folder")) != folder:
+            return given
+        # A confined process has passed its servers on. Anything else may still come from ``.env``.
+        allowed |= _OF_SERVERS
+    return {name: value for name, value in given.items() if name in allowed} | {"state_folder": folder}
 
 
 class Settings(BaseSettings):
@@ -294,7 +328,7 @@ class Settings(BaseSettings):
     @classmethod
     def _load(cls, given: dict[str, object], handler: ModelWrapValidatorHandler[Self]) -> Self:
         try:
-            return handler(_with_profile(given))
+            return handler(_with_profile(_confined(given)))
         except ValidationError as error:
             # Without the cause, which repeats the values with their passwords.
             raise SettingsInvalid(*map(_describe, error.errors(include_url=False))) from None

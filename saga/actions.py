@@ -18,7 +18,7 @@ from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepKey
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier
-from countermand.saga.model.reports import Compensation, SagaReport, SagaState, StepReport
+from countermand.saga.model.reports import LASTING, Compensation, SagaReport, StepReport
 from countermand.saga.model.types import Outcome
 from countermand.saga.records.store import Records
 from countermand.saga.recovery.sagas import read_report, read_residuals, workflows_of
@@ -71,7 +71,7 @@ async def _left_by(client: Client, records: Records, key: StepKey, name: str) ->
     report = await _report_of(client, last.id)
     if report and any(step.key == str(key) and _has_no_effect(step) for step in report.steps):
         return Earlier(name=name, state="free")
-    committed = last.typed_search_attributes.get(SAGA_STATE) == SagaState.COMMITTED
+    committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
     if committed or last.status is not WorkflowExecutionStatus.RUNNING:
         steps = await all_steps(client, key.saga_id, key.execution)
         step = next((step for step in steps if name in step.call.locks and step.no == key.step_no), None)

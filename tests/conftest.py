@@ -16,6 +16,7 @@ from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.packs import Pack
 from countermand.saga.model.toolset import Toolset
+from countermand.settings import TEST_FOLDER
 from tests.support import ast_parse, overhead
 from tests.support.toolset import SHARED
 
@@ -44,7 +45,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     # These tests choose their own servers and state folders, often as an application does, with variables.
-    os.environ.pop("PYTEST_VERSION", None)
+    os.environ.pop(TEST_FOLDER, None)
     os.environ.setdefault(ALLOW_REQUESTS, "0")
     os.environ.setdefault(MODEL_FOLDER, "/")
     settings.load_profile("full" if config.getoption("--full") else "ci")

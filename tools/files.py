@@ -274,7 +274,8 @@ def _home() -> Path:
     It is not an argument, so that one undo serves every root in every process.
     """
     default = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "countermand")
-    return Path(os.environ.get("COUNTERMAND_STATE_FOLDER") or default, "files").expanduser().resolve()
+    chosen = os.environ.get("COUNTERMAND_TEST_FOLDER") or os.environ.get("COUNTERMAND_STATE_FOLDER")
+    return Path(chosen or default, "files").expanduser().resolve()
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Approvals as interrupts, in the format of LangChain's human-in-the-loop middleware.
+"""Approvals as interrupts: in the format of LangChain's human-in-the-loop middleware, or as a sentence.
 
 LangGraph gives a task the answers to its ``interrupt()`` calls by their order. That is not safe for approvals: a node
 that is retried, or whose calls run in parallel, asks in another order, and the answer about paying Ada would be taken
@@ -6,6 +6,12 @@ for the answer about paying Bob.
 
 So approvals don't use ``interrupt()``. Each is an interrupt whose id is derived from the approval's id and the digest
 of its call. The run that is resumed takes the answers out of its input, and gives each to the call that has asked.
+
+Many chat servers show an interrupt's value as text, and resume it with whatever their user writes next::
+
+    May I call refund(order='A1')? This can't be undone. Please answer yes or no.
+    > what does it cost?        approves nothing: the call asks again
+    > yes                       approves this call
 """
 
 import hashlib
@@ -19,9 +25,25 @@ from pydantic import BaseModel, Field
 from countermand.agents.calls.langgraph_internals import names_interrupts, new_interrupt
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.policy.approvals import NO_UNDO
 
 REPEAT = "repeat"
 """The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
+
+
+ApprovalForm = Literal["structured", "text"]
+
+_ID_PREFIX = "a9940ba1ca11"
+"""Tells the ids of approvals from those of the application's own interrupts, which are hashes."""
+
+_ID_LENGTH = 32
+
+_PLAIN_ANSWERS: dict[str, Literal["approve", "reject"]] = {
+    "yes": "approve",
+    "y": "approve",
+    "no": "reject",
+    "n": "reject",
+}
 
 
 class Action(BaseModel):
@@ -62,20 +84,10 @@ class Question(Frozen):
         """The question that asks for an approval."""
         return cls(id=approval.id, digest=approval.digest)
 
-    @classmethod
-    def asked_by(cls, interrupt: Interrupt) -> Self | None:
-        """The question of an interrupt; None if the interrupt is the application's own."""
-        match interrupt.value:
-            case {"approval": {"id": str(id_), "digest": str(digest)}}:
-                question = cls(id=id_, digest=digest)
-                return question if question.interrupt_id == interrupt.id else None
-            case _:
-                return None
-
     @property
     def interrupt_id(self) -> str:
         """The id of its interrupt, with the 32 hexadecimal digits that LangGraph expects."""
-        return hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest()[:32]
+        return (_ID_PREFIX + hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest())[:_ID_LENGTH]
 
 
 class Answer(Frozen):
@@ -83,6 +95,11 @@ class Answer(Frozen):
 
     question: Question
     decision: Verdict | Edit
+
+
+def is_approval(interrupt: Interrupt) -> bool:
+    """Whether an interrupt asks for an approval, and is not the application's own."""
+    return interrupt.id.startswith(_ID_PREFIX)
 
 
 def interrupt_for(approval: ApprovalRequest) -> Interrupt:
@@ -94,6 +111,20 @@ def interrupt_for(approval: ApprovalRequest) -> Interrupt:
         "approval": question.model_dump(),
     }
     return new_interrupt(request, question.interrupt_id, Response)
+
+
+def interrupt_in_words(approval: ApprovalRequest) -> Interrupt:
+    """The interrupt that asks for an approval in sentences, which a customer may read."""
+    # With ``repr``, no argument can add lines that look like ours.
+    arguments = ", ".join(f"{name}={value!r}" for name, value in approval.args.items())
+    sentences = [f"May I call {approval.tool}({arguments})?", *_warnings(approval)]
+    if approval.undo == NO_UNDO:
+        sentences.append("This can't be undone.")
+    if approval.requester:
+        sentences.append("Another person has to approve it. Answer yes once they have, or no to withdraw it.")
+    else:
+        sentences.append("Please answer yes or no.")
+    return Interrupt(" ".join(sentences), Question.about(approval).interrupt_id)
 
 
 def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
@@ -112,29 +143,38 @@ def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command
     return replace(command, resume={pending[0].id: command.resume})
 
 
-def answers_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> list[Answer]:
-    """The answers that a command has to the approvals among the ``pending`` interrupts.
+def decisions_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> dict[str, Verdict | Edit]:
+    """The decisions that a command has about the approvals among the ``pending`` interrupts, by their ids.
 
     Raises:
-        ValidationError: One of them is not a ``Response``.
+        ValidationError: An answer is not a ``Response``, or a text for a question in words.
     """
     given = cast("dict[str, object]", command.resume) if names_interrupts(command) else {}
-    answers: list[Answer] = []
-    for interrupt in pending:
-        question = Question.asked_by(interrupt)
-        if question is not None and interrupt.id in given:
-            (decision,) = Response.model_validate(given[interrupt.id]).decisions
-            answers.append(Answer(question=question, decision=decision))
-    return answers
+    decisions: dict[str, Verdict | Edit] = {}
+    for interrupt in filter(is_approval, pending):
+        if interrupt.id not in given:
+            continue
+        answer = given[interrupt.id]
+        if not (isinstance(interrupt.value, str) and isinstance(answer, str)):
+            (decisions[interrupt.id],) = Response.model_validate(answer).decisions
+        elif verdict := _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold()):
+            decisions[interrupt.id] = Verdict(type=verdict)
+    return decisions
 
 
 def _describe(approval: ApprovalRequest) -> str:
-    sentences = [f"Approval {approval.id} ({approval.rule})."]
+    sentences = [f"Approval {approval.id} ({approval.rule}).", *_warnings(approval)]
+    if approval.requester:
+        sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")
+    return " ".join([*sentences, f"Undo: {approval.undo}"])
+
+
+def _warnings(approval: ApprovalRequest) -> list[str]:
+    """What a person should know before they approve a call."""
+    sentences: list[str] = []
     if approval.rule == REPEAT:
         sentences.append(f"An earlier call of {approval.tool} in this conversation remains in effect.")
     sentences += [f"{origin}." for origin in approval.origins]
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")
-    if approval.requester:
-        sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")
-    return " ".join([*sentences, f"Undo: {approval.undo}"])
+    return sentences

@@ -91,10 +91,13 @@ class Caller(ABC):
     """The thread or task that waits for a coroutine. The coroutine continues even if its caller has ``left``.
 
     Attributes:
+        loop: The event loop on which it runs, if any.
         is_optional: Set by a coroutine whose further calls must be made even if their caller has left.
     """
 
     def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop() if is_on_loop() else None
+        self._context = copy_context()
         self.left = False
         self.is_optional = False
         self._jobs: list[Job[Any]] = []
@@ -112,9 +115,23 @@ class Caller(ABC):
             return outcome.result()
         if not self.is_optional:
             raise CallerLeft
-        job = Job(job.run, job.arun)
+        return await self.call_in_background(sync, asynchronous, *args, **kwargs)
+
+    async def call_in_background(
+        self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like ``call``, but also after the caller has left: in another thread, or in another task on its loop."""
+        job = Job(partial(sync, *args, **kwargs), asynchronous and partial(asynchronous, *args, **kwargs))
         self._do_in_background(job)
-        return await asyncio.wrap_future(job.outcome)
+        outcome = asyncio.wrap_future(job.outcome)
+        await asyncio.wait([outcome])
+        if outcome.cancelled():
+            raise CallerLeft
+        return outcome.result()
+
+    def blocks(self, other: "Caller") -> bool:
+        """Whether this caller is sync code that holds up the event loop of the other one while it waits."""
+        return isinstance(self, SyncCaller) and isinstance(other, AsyncCaller) and self.loop is other.loop
 
     def offer(self, job: Job[Any]) -> None:
         """Hand a job to the caller. The job is cancelled if the caller leaves before it begins."""
@@ -154,7 +171,7 @@ class SyncCaller(Caller, Generic[T]):
 
     @override
     def _do_in_background(self, job: Job[Any]) -> None:
-        asyncio.get_running_loop().run_in_executor(None, job.do)
+        asyncio.get_running_loop().run_in_executor(None, self._context.copy().run, job.do)
 
     def events(self) -> Generator[JsonObject]:
         """Do the coroutine's jobs, and yield its events, until it ends."""
@@ -184,7 +201,6 @@ class AsyncCaller(Caller, Generic[T]):
     def __init__(self, submit: Submit, work: Work[T]) -> None:
         super().__init__()
         self._loop = asyncio.get_running_loop()
-        self._context = copy_context()
         self._events = asyncio.Queue[JsonObject | None]()
         self._doing: list[asyncio.Task[None]] = []
         self._turn = asyncio.Lock()

@@ -1,12 +1,12 @@
 """One call in a transaction's memo, and when a later call counts as a reaction to a refused one."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
 
 from pydantic import BaseModel, Field
 
-from countermand.agents.calls.approvals import Answer, Question
+from countermand.agents.calls.approvals import Answer, Edit, Question, Verdict
 from countermand.agents.calls.positions import HANDLER, Position, without_numbers
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
@@ -30,6 +30,7 @@ class Entry(BaseModel):
         skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
+        queued: It waits in the outbox for the commit.
         locks: It takes a lock, or may.
         done: It has a result, or may have its effect at any time.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
@@ -55,6 +56,7 @@ class Entry(BaseModel):
     skips: tuple[str, ...] = ()
     interrupts: int = 0
     pivots: bool = False
+    queued: bool = False
     locks: bool = False
     done: bool = False
     has_result: bool = False
@@ -90,11 +92,13 @@ class Entry(BaseModel):
             )
         self.state = self.state | state
 
-    def take(self, answer: Answer) -> None:
-        """Keep an answer, if it is the first to the question that this call has asked last."""
-        is_repeated = any(earlier.question == answer.question for earlier in self.answers)
-        if answer.question == self.question and not is_repeated:
-            self.answers = (*self.answers, answer)
+    def take(self, decisions: Mapping[str, Verdict | Edit]) -> None:
+        """Keep the first answer to the question that this call has asked last. ``decisions`` are by interrupt id."""
+        question = self.question
+        if question is None or any(earlier.question == question for earlier in self.answers):
+            return
+        if decision := decisions.get(question.interrupt_id):
+            self.answers = (*self.answers, Answer(question=question, decision=decision))
 
     def abandon(self) -> None:
         """Release the call, because the code that made it has failed."""

@@ -44,19 +44,11 @@ from countermand.agents.calls.positions import (
 )
 from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
-from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
+from countermand.saga.driven.messages import CONTINUES_KEPT, DECISION, RISK, UNDECLARED, Notes, Progress, Wish
 from countermand.saga.model.types import JsonObject
 
 _UNFINISHED = "unfinished"
 """The key of the note with the stopped agents and the waiting tasks."""
-
-
-class Decision(BaseModel):
-    """How a model, or a check, wants an open saga to end. An interrupt or a crash may come before that end."""
-
-    commit: bool = False
-    abort_reason: str = ""
-    failed_check: str = ""
 
 
 class _Returned(NamedTuple):
@@ -86,7 +78,8 @@ class CallMemo:
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
-        self.decision = Decision()
+        self.decision = Wish()
+        self.continues_kept = False
         self.unfinished = Unfinished()
         self.undeclared: set[str] = set()
         self.risk = ""
@@ -149,7 +142,8 @@ class CallMemo:
         """
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
-        self.decision = Decision.model_validate(notes.pop("decision", {}))
+        self.decision = Wish.model_validate(notes.pop(DECISION, {}))
+        self.continues_kept = bool(notes.pop(CONTINUES_KEPT, False)) and not committed_in
         unfinished = notes.pop(_UNFINISHED, {})
         self.unfinished.load({} if committed_in else unfinished)
         if unfinished and not (committed_in or finishes):
@@ -159,6 +153,9 @@ class CallMemo:
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
         self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
+            if committed_in and not entry.committed_in:
+                # A call that was cancelled counts as done until its saga has ended.
+                entry.done = False
             entry.done |= entry.identity in progress.done
             entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
             if entry.done or not committed_in:
@@ -166,7 +163,14 @@ class CallMemo:
         if committed_in or finishes:
             self._runs.paused, self._runs.finishes = [], finishes
         if committed_in:
-            self.decision, self._runs.replays = Decision(), True
+            self.decision = Wish()
+            self._runs.replays = True
+
+    def continue_kept(self, progress: Progress, saga_id: str) -> None:
+        """Restore the memo of a run that was stopped and kept. Unlike a replay, it has to account for those calls."""
+        self.load(progress, committed_in=saga_id)
+        self.unfinished.load(progress.notes.get(_UNFINISHED, {}))
+        self.continues_kept = True
 
     def offer(self, progress: Progress, saga_id: str) -> None:
         """Add the effects of a saga that another branch of the thread committed, so that equal calls reuse them."""
@@ -200,7 +204,9 @@ class CallMemo:
     def _changes(self) -> JsonObject:
         notes: JsonObject = {"runs": self._runs.model_dump(mode="json")}
         if decision := self.decision.model_dump(exclude_defaults=True):
-            notes["decision"] = decision
+            notes[DECISION] = decision
+        if self.continues_kept:
+            notes[CONTINUES_KEPT] = True
         if (unfinished := self.unfinished.dump()) or _UNFINISHED in self._sent:
             notes[_UNFINISHED] = unfinished
         if self.undeclared:
@@ -449,7 +455,7 @@ class CallMemo:
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
         done = (entry for entry in self.entries if entry.done and not entry.superseded)
-        return [entry for entry in done if entry.committed_in in {"", self.finishes}]
+        return [entry for entry in done if self.continues_kept or entry.committed_in in {"", self.finishes}]
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
@@ -458,7 +464,7 @@ class CallMemo:
 
     def advice_on(self, refused: Entry) -> str:
         """Name the declaration with which a run could commit although this call is still refused."""
-        independent = 'if the calls of a run are independent, pass on_refusal="continue"'
+        independent = 'if the calls of a run are independent, pass rollback="on_error"'
         later = [entry for entry in self.effects() if refused.identity in entry.after]
         if not (later and refused.args):
             return independent
@@ -507,6 +513,17 @@ class CallMemo:
         """Return a forgotten effect that a call may be repeating in other words, if no rollback would undo the call."""
         skipped = [other for other in self.forgotten() if other.identity in entry.skips] if entry.skips else []
         return skipped[0] if skipped and any(each.pivots for each in (entry, *self.effects())) else None
+
+    def reworded_by(self, entry: Entry) -> Entry | None:
+        """Find a forgotten effect that a call may duplicate, since the same task has had it with the same tool.
+
+        A retried node that adds a timestamp makes the same payment with different arguments.
+        """
+        for other in self.forgotten():
+            is_same_task = other.position[:1] == entry.position[:1]
+            if is_same_task and other.tool == entry.tool and other.identity in entry.skips:
+                return other
+        return None
 
     def made_for_same_job(self, entry: Entry) -> Entry | None:
         """Return an equal effect that the same task has had through another subagent with the same instructions.

@@ -12,7 +12,7 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import parse_key
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import Compensation, SagaReport, SagaState, only_watches, was_revoked
+from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches, was_revoked
 from countermand.saga.model.types import JsonObject
 
 _LONGEST_CALL = 160
@@ -26,32 +26,43 @@ def describe_call(tool: str, args: JsonObject) -> str:
 
 async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False) -> str:
     """The outcome of a saga that did not commit, for a customer. Its calls' arguments are read from the history."""
+    calls = await _calls_of(engine, report)
+    undone = ", ".join(calls[step.key] for step in report.steps if step.was_undone)
+    residuals = [residual.for_customer() for residual in report.residuals]
+    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
+    uncovered = report.cause.uncovered if report.cause else ""
+    why = report.cause.for_customer(report.id).message if report.cause else report.state
+    which = "An earlier" if earlier or was_revoked(report) else "This"
+    endings = {
+        SagaState.KEPT: "",
+        SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
+        SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
+        SagaState.COMPENSATING: f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}.",
+    }
+    if keeps_calls(report):
+        kept = ", ".join(calls[step.key] for step in report.steps if step.is_finished)
+        sentences = [f"{which} transaction was not completed ({why})."]
+        sentences.append(f"These calls stay in effect: {kept}." if kept else "Its earlier calls stay in effect.")
+    elif report.state is SagaState.NEEDS_ATTENTION and not undone:
+        sentences = [f"{which} transaction was stopped ({why})."]
+    else:
+        sentences = [f"{which} transaction was rolled back ({why})."]
+    if undone:
+        sentences.append(f"Undone: {undone}.")
+    sentences.append(endings.get(report.state, f"Not undone, and left to a person: {left}."))
+    return " ".join(filter(None, [*sentences, uncovered]))
+
+
+async def _calls_of(engine: Engine, report: SagaReport) -> dict[str, str]:
+    """Describe a saga's calls, by their keys; with their arguments if a notice will name any."""
     calls = {step.key: step.tool for step in report.steps}
-    if report.residuals or any(step.compensation is Compensation.DONE for step in report.steps):
+    if report.residuals or keeps_calls(report) or any(step.was_undone for step in report.steps):
         with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
             # The report of a continued run has the steps of two sagas.
             for saga_id in {key.saga_id for key in map(parse_key, calls) if key}:
                 steps = await all_steps(await engine.client(), saga_id)
                 calls |= {step.call.step_key: describe_call(step.tool, step.args) for step in steps}
-    undone = ", ".join(calls[step.key] for step in report.steps if step.compensation is Compensation.DONE)
-    residuals = [residual.for_customer() for residual in report.residuals]
-    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
-    uncovered = report.cause.uncovered if report.cause else ""
-    ending = {
-        SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
-        SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
-        SagaState.COMPENSATING: f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}.",
-    }
-    which = "An earlier" if earlier or was_revoked(report) else "This"
-    ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
-    why = report.cause.for_customer(report.id).message if report.cause else report.state
-    sentences = (
-        f"{which} transaction was {ended} ({why}).",
-        undone and f"Undone: {undone}.",
-        ending.get(report.state, f"Not undone, and left to a person: {left}."),
-        uncovered,
-    )
-    return " ".join(filter(None, sentences))
+    return calls
 
 
 def last_turn(messages: Sequence[object]) -> int:

@@ -41,7 +41,7 @@ from countermand.saga.history.restored import STOPPED, was_held
 from countermand.saga.history.runs import APPLICATION_SAGA
 from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
-from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
@@ -321,7 +321,7 @@ class RemoteSaga:
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()
     ) -> Ended | None:
-        """Commit the saga, or roll it back if there is a ``cause``.
+        """Commit the saga, or roll it back if there is a ``cause`` that is not ``kept``.
 
         Returns how it has really ended, which may differ if it had ended before; or None if it does not exist.
         """
@@ -332,7 +332,9 @@ class RemoteSaga:
             if cause is None:
                 request = EndRequest(commit=True, answer=answer or {})
             else:
-                request = EndRequest(commit=False, reason=cause.message, kind=cause.kind, advice=cause.advice)
+                request = EndRequest(
+                    commit=cause.kept, reason=cause.message, kind=cause.kind, advice=cause.advice, answer=answer or {}
+                )
             request = request.model_copy(update={"decisions": decisions})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
@@ -438,7 +440,7 @@ class RemoteSaga:
         if self._renewing is not None:
             self._renewing.cancel()
         self._engine.before_exit.pop(self, None)
-        if ended is not None and ended.report.state is SagaState.COMMITTED:
+        if ended is not None and ended.report.state in LASTING:
             self._in_background(self._close())
         elif ended is not None and ended.report.state is SagaState.COMPENSATED:
             self._forget()

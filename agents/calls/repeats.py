@@ -15,6 +15,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import IdempotencyError, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.ids import REQUEST, RUN
 from countermand.saga.model.reports import (
+    LASTING,
     Compensation,
     Residual,
     ResidualStatus,
@@ -107,9 +108,12 @@ async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Ca
         raise CallerLeft
     saga = await read_saga(client, remote.id)
     report = ended.report if ended and saga.state is SagaState.OPEN else await with_rest(client, saga.as_report())
-    if report.state not in {SagaState.OPEN, SagaState.COMMITTED}:
+    if report.state not in {SagaState.OPEN, *LASTING}:
         raise SagaRolledBack(report)
     kept = ended or await read_closed(client, remote.id)
+    if report.state is SagaState.KEPT and not (kept and kept.answer):
+        # Its run was stopped. Running it again would repeat the calls that stay.
+        raise SagaRolledBack(report)
     steps = sorted([*saga.steps, *(kept.repeated if kept else ())], key=lambda step: step.no)
     return FirstOutcome(key, report, kept.answer if kept else {}, steps)
 
@@ -134,7 +138,7 @@ async def with_rest(client: Client, first: SagaReport) -> SagaReport:
     except SagaNotFound:
         return first
     state, left = first.state, rest.residuals
-    if rest.state in {SagaState.OPEN, SagaState.COMMITTED} and state is not SagaState.COMMITTED:
+    if rest.state in {SagaState.OPEN, *LASTING} and state is not SagaState.COMMITTED:
         tools = await tools_for(client, rest.id)
         left = tuple(
             _as_residual(step)
@@ -142,6 +146,8 @@ async def with_rest(client: Client, first: SagaReport) -> SagaReport:
             if tools.named(step.tool).effect is not Effect.READ and step.outcome is not Outcome.REFUSED
             if step.compensation is Compensation.NONE and not step.repeated
         )
+    elif rest.state is SagaState.KEPT:
+        state = SagaState.KEPT
     elif was_revoked(rest) and state is SagaState.COMMITTED:
         state = SagaState.PARTLY_COMPENSATED
     elif rest.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:

@@ -11,7 +11,7 @@ from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
-from countermand.agents.calls.step import StepCall, Task, running_tool, show_in_stream
+from countermand.agents.calls.step import StepCall, Task, running_tool
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
@@ -51,8 +51,8 @@ class CallScope:
 
     @property
     def may_continue(self) -> bool:
-        """Whether this scope or one around it has ``on_refusal="continue"``."""
-        return any(scope.options.on_refusal == "continue" for scope in (self, *self.outer))
+        """Whether a refusal rolls nothing back, by the ``rollback`` of this scope or of one around it."""
+        return any(not scope.options.is_strict for scope in (self, *self.outer))
 
     def nested(self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None) -> Self:
         """A scope within this one. Raises ``CountermandError`` if its options don't fit the saga."""
@@ -86,7 +86,7 @@ class CallScope:
             if step is None:
                 return returned(invocation.run(None))
             with step.entered():
-                SyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
+                SyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(returned(step.result()))
 
     async def _acall(self, invocation: Invocation) -> object:
@@ -94,7 +94,7 @@ class CallScope:
             if step is None:
                 return returned(await invocation.arun(None))
             with step.entered():
-                await AsyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
+                await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(returned(step.result()))
 
     def _save_after(self, invocation: Invocation) -> Work[None] | None:

@@ -16,7 +16,6 @@ from uuid import UUID
 
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.tools import ToolException
-from langgraph.config import get_stream_writer
 from langgraph.errors import GraphInterrupt
 from langgraph.prebuilt import InjectedState, ToolRuntime
 from langgraph.types import Interrupt
@@ -24,7 +23,7 @@ from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.calls.approvals import REPEAT, Edit, Question, Verdict, interrupt_for
+from countermand.agents.calls.approvals import REPEAT, Edit, Question, Verdict, interrupt_for, interrupt_in_words
 from countermand.agents.calls.caller import Caller, CallerLeft, Job
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
@@ -54,7 +53,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, bound, tools_of
 from countermand.saga.model.types import Effect, JsonObject, StepContext
 from countermand.saga.model.values import load
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, for_developer, without_detail
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
 from countermand.saga.policy.ownership import checked_ids, returned_kinds
 from countermand.tools.langchain.call_context import CallContext
@@ -84,6 +83,7 @@ class Task:
         only_call: The tool for whose single call the task exists.
         outer: The execution within which it runs, if any.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
+        question: The approval in words for which a call within it waits.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
         places: The places of its running calls among those of their message, by the LangChain runs of their tools.
@@ -95,6 +95,7 @@ class Task:
     messages: Sequence[object] = ()
     outer: "Task | None" = None
     has_failed: bool = False
+    question: Interrupt | None = None
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
     places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
@@ -103,6 +104,10 @@ class Task:
     def is_left_over(self) -> bool:
         """Whether it belongs to code that has failed. LangGraph lets the ``@task``s of such code run on."""
         return self.has_failed or (self.outer is not None and self.outer.is_left_over)
+
+    def lineage(self) -> list["Task"]:
+        """It, and the executions around it."""
+        return [self, *(self.outer.lineage() if self.outer else ())]
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
@@ -155,6 +160,7 @@ class StepCall:
             entry.job = task.job()
         entry.add_id(call_id)
         entry.excused = excused
+        entry.queued = self._tool.outbox
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
@@ -219,6 +225,7 @@ class StepCall:
         if transaction.first is not None:
             self._reply = transaction.first.reply_to(self._tool, _recorded_arguments(self._invocation))
             return
+        await transaction.mark_threads(caller)
         await transaction.engine.client()
         while not caller.left:
             try:
@@ -244,7 +251,7 @@ class StepCall:
             outcome = "failed" if reply.result is None else "queued" if self._tool.outbox else "done"
             outcome = "planned" if transaction.options.dry_run and reply.result is not None else outcome
             event = {"countermand": "step", "saga": saga_id, "tool": self._tool.name, "call": self._entry.shown}
-            show_in_stream({**event, "outcome": outcome})
+            transaction.show({**event, "outcome": outcome})
         if reply.ended is not None:
             committed = reply.ended.report.state is SagaState.COMMITTED
             transaction.fail(
@@ -312,7 +319,8 @@ class StepCall:
         args = _recorded_arguments(invocation, dry_run=dry_run)
         last = entry.answers[-1] if entry.answers else None
         if refusal := transaction.remains.why_not(self._tool.name, args):
-            transaction.memo.decision.abort_reason = refusal
+            if transaction.options.is_strict:
+                transaction.memo.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
         tools = self._script_tools or [self._tool]
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
@@ -374,28 +382,32 @@ class StepCall:
     def _check_not_twice(self) -> None:
         """Refuse a new call if it may repeat an earlier effect, in a way that no later rollback would repair."""
         memo = self._transaction.memo
-        if skipped := memo.skipped_for_good(self._entry):
-            raise PolicyRefused(
-                REPEAT,
-                f"it could not be undone, and this part of the run has had another effect before: {skipped.shown}. "
-                "Code that runs again must first repeat its calls, with the same arguments",
-            )
+        skipped = (
+            memo.skipped_for_good(self._entry) if self._transaction.options.is_strict else memo.reworded_by(self._entry)
+        )
+        if skipped:
+            reason = f"no rollback would undo it, and it may repeat {skipped.shown}, which is in effect"
+            advice = "code that runs again must first repeat its calls, with the same arguments"
+            raise PolicyRefused(REPEAT, for_developer(reason, advice))
         if memo.made_for_same_job(self._entry):
-            raise PolicyRefused(
-                REPEAT,
-                "another agent with the same instructions has already made this call. To retry an agent, raise an "
-                "error within with_retry(). To have its job done twice, give each of the two jobs its own words",
+            reason = "another agent with the same instructions has already made this call"
+            advice = (
+                "to retry an agent, raise an error within with_retry(). To have its job done twice, give each of the "
+                "two jobs its own words"
             )
+            raise PolicyRefused(REPEAT, for_developer(reason, advice))
 
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga would be rolled back anyway."""
         memo = self._transaction.memo
         if memo.decision.abort_reason:
             raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
+        if not self._transaction.options.is_strict:
+            return
         for stop in memo.unfinished.stops:
             if not stop.may_be_retried:
                 raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
-        for other in () if self._transaction.options.on_refusal == "continue" else memo.refused():
+        for other in memo.refused():
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
 
@@ -458,6 +470,9 @@ class StepCall:
     async def _ask_person(self, approval: ApprovalRequest, caller: Caller) -> None:
         """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
         served, task_id = self._transaction.served, self._task.resumable_id
+        can_pause = any(task.resumable_id for task in self._task.lineage())
+        if self._transaction.options.approvals == "text" and can_pause and not served:
+            raise await self._suspension(self._question_in_words(approval))
         # A served run that stopped here would run its undeclared tools again.
         if task_id is None or (served and served.undeclared):
             await self._await_approval(approval, caller)
@@ -467,6 +482,16 @@ class StepCall:
         else:
             self._entry.question = Question.about(approval)
             raise await self._suspension(interrupt_for(approval))
+
+    def _question_in_words(self, approval: ApprovalRequest) -> Interrupt:
+        """The one question of this run. A plain yes names no call, so the other calls ask when it has its answer."""
+        own = interrupt_in_words(approval)
+        asked = self._transaction.asked_in_words.setdefault(self._task.position[0].graph, own)
+        if asked.id == own.id:
+            self._entry.question = Question.about(approval)
+        for task in self._task.lineage():
+            task.question = asked
+        return asked
 
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
         logger.warning(
@@ -537,7 +562,7 @@ class StepCall:
             text = text_of(handler(raised)) if callable(handler) else handler
         elif isinstance(self._meaning, ToolRefused):
             text = str(self._meaning)
-        text = masked_refusal(text) + self._warning()
+        text = masked_refusal(without_detail(text)) + self._warning()
         message = ToolMessage(text, name=tool.name, tool_call_id=call_id, status="error")
         return (message, None) if tool.response_format == "content_and_artifact" else message
 
@@ -553,12 +578,6 @@ class StepCall:
             f"\n\nUnless a call of {entry.tool} with {arguments} succeeds before you answer, everything in this "
             f"transaction will be undone: {', '.join(effects)}. In that case, don't tell the user that it is done."
         )
-
-
-def show_in_stream(event: JsonObject) -> None:
-    """Write an event to the ``custom`` stream of the running graph. Plain code has none."""
-    with suppress(RuntimeError, KeyError):
-        get_stream_writer()(event)
 
 
 def is_for_pending(interrupt: Interrupt) -> bool:

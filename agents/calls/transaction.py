@@ -7,22 +7,25 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, Protocol, TypeVar, cast
+from typing import Any, Literal, Protocol, TypeVar, cast, get_args
 
+from langgraph.config import get_stream_writer
 from langgraph.runtime import Runtime, get_runtime
+from langgraph.types import Interrupt
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
+from countermand.agents.calls.approvals import ApprovalForm
 from countermand.agents.calls.caller import Caller, Work
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.graph_tools import GraphTools
-from countermand.agents.calls.memo import CallMemo, Decision
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.remote import Decisions, RemoteSaga
 from countermand.agents.calls.repeats import FirstOutcome, Remains, claim, report_of_run
-from countermand.saga.driven.messages import OpenTransaction, Pause
+from countermand.saga.driven.messages import OpenTransaction, Pause, Rollback, Wish
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -36,7 +39,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
@@ -48,7 +51,6 @@ from countermand.tools.langchain.saga_tool import Definition
 
 T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)
-OnRefusal = Literal["rollback", "continue"]
 OnUndeclared = Literal["report", "refuse"]
 OnFork = Literal["tell", "undo"]
 Check = Callable[[Any, SagaReport], bool | Awaitable[bool]]
@@ -58,17 +60,21 @@ logger = logging.getLogger("countermand")
 
 KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
 
+_STOPPED = Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
+
 _LOOK_FOR_UNDOS = 0.2
 """Seconds between looks at a rollback whose undos a stream shows."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class TransactionOptions:
-    """The arguments of ``wrap`` and ``transaction``; None where none was given."""
+    """The arguments of ``wrap`` and ``transaction``."""
 
     principal: PrincipalSource | None = None
     policy: Policy | None = None
-    on_refusal: OnRefusal | None = None
+    rollback: Rollback = "on_refusal"
+    approvals: ApprovalForm = "structured"
+    progress: bool = False
     keep_open: timedelta | None = None
     reads: Collection[str] = ()
     undeclared: OnUndeclared = "report"
@@ -82,12 +88,12 @@ class TransactionOptions:
         """Reject invalid options now; otherwise they would be noticed only after an effect."""
         if self.keep_open is not None and not (type(self.keep_open) is timedelta and self.keep_open > timedelta()):
             raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
-        if self.on_refusal not in {None, "rollback", "continue"}:
-            raise ValueError(f"on_refusal is {self.on_refusal!r}: pass 'rollback' or 'continue'")
-        if self.undeclared not in {"report", "refuse"}:
-            raise ValueError(f"undeclared is {self.undeclared!r}: pass 'report' or 'refuse'")
-        if self.on_fork not in {"tell", "undo"}:
-            raise ValueError(f"on_fork is {self.on_fork!r}: pass 'tell' or 'undo'")
+        choices = {"rollback": Rollback, "approvals": ApprovalForm, "undeclared": OnUndeclared, "on_fork": OnFork}
+        for option, literal in choices.items():
+            if (given := getattr(self, option)) not in get_args(literal):
+                raise ValueError(f"{option} is {given!r}: pass {' or '.join(map(repr, get_args(literal)))}")
+        if self.rollback == "on_request" and self.keep_open:
+            raise ValueError("keep_open rolls back if no message comes, which rollback='on_request' forbids: omit one")
         if not (self.check is None or callable(self.check)):
             raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
         if not isinstance(cast("object", self.budgets), ModelBudgets | None):
@@ -99,6 +105,11 @@ class TransactionOptions:
             raise TypeError(
                 f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
             )
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the effects of a run only make sense together, so that any gap in its work rolls it back."""
+        return self.rollback == "on_refusal"
 
 
 @dataclass(frozen=True)
@@ -119,7 +130,8 @@ class Finished:
     Attributes:
         failure: The error that has kept it from committing, if one has.
         report: The saga's report, which is ``open`` if it waits; None if it had no step.
-        notice: What was undone, in words; empty unless it was rolled back.
+        notice: What was undone or kept, in words; empty if it has committed.
+        has_only_flaw: Whether its run has returned, and its saga was ``kept`` because of a gap in the run's work.
         paused: Whether it waits to be resumed.
         open_until: Until when it waits for its thread's next message, if it does.
     """
@@ -127,6 +139,7 @@ class Finished:
     failure: BaseException | None
     report: SagaReport | None = None
     notice: str = ""
+    has_only_flaw: bool = False
     paused: bool = False
     open_until: datetime | None = None
 
@@ -160,6 +173,9 @@ Begin = Callable[[TransactionOptions], "Transaction"]
 class Reader(Protocol):
     """A LangGraph thread on which a transaction has run, and which learns how that transaction ends."""
 
+    async def mark(self, caller: Caller) -> None:
+        """Let later runs of the thread know that it has a saga."""
+
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Bring the thread's messages up to date with the transaction's end."""
 
@@ -174,6 +190,7 @@ class Transaction:
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
         threads: The threads that it has run on.
         remains: What those threads must not do again.
+        asked_in_words: By run, the approval for which it waits, with ``approvals="text"``.
         key: The idempotency key by which it has found its saga.
         first: If it repeats a request, the outcome of the first. It then makes no call.
         answer: What a repeat of its request will get.
@@ -199,6 +216,7 @@ class Transaction:
         self.unfinished: set[object] = set()
         self.threads: dict[object, Reader] = {}
         self.remains, self.decisions = Remains(), Decisions(engine)
+        self.asked_in_words: dict[str, Interrupt] = {}
         self.key: str | None = None
         self.first: FirstOutcome | None = None
         self.answer: JsonObject = {}
@@ -222,11 +240,22 @@ class Transaction:
         if self.state == Running():
             self.state = Running(error)
 
+    def show(self, event: JsonObject) -> None:
+        """Write an event to the ``custom`` stream of the running graph, if ``progress`` was asked for."""
+        if self.options.progress:
+            with suppress(RuntimeError, KeyError):  # Plain code has no stream.
+                get_stream_writer()(event)
+
+    async def mark_threads(self, caller: Caller) -> None:
+        """Tell its threads that they have a saga. Call it before any request that may start the saga."""
+        for thread in [*self.threads.values()]:
+            await thread.mark(caller)
+
     def next_deadline(self) -> datetime | None:
         """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
         effects, keep_open = self.memo.effects(), None if self.options.dry_run else self.options.keep_open
         # After its pivot, neither silence nor a later failure could undo it.
-        if keep_open is None or self.memo.decision != Decision() or not effects or any(e.pivots for e in effects):
+        if keep_open is None or self.memo.decision != Wish() or not effects or any(e.pivots for e in effects):
             return None
         return datetime.now(UTC) + keep_open
 
@@ -246,7 +275,12 @@ class Transaction:
         if self.options.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
         key, principal = request.key, request.principal
-        start = OpenTransaction(lease=self._lease, policy=self.options.policy or Policy(), principal=principal)
+        start = OpenTransaction(
+            lease=self._lease,
+            policy=self.options.policy or Policy(),
+            principal=principal,
+            rollback=self.options.rollback,
+        )
         try:
             self.remote, self.first = await claim(self.engine, request, start, caller)
         except RPCError as error:
@@ -276,6 +310,8 @@ class Transaction:
             principal=outer.principal or inner.principal,
             policy=outer.policy or inner.policy,
             budgets=outer.budgets or inner.budgets,
+            approvals="text" if inner.approvals == "text" else outer.approvals,
+            progress=outer.progress or inner.progress,
         )
 
     def check_open(self) -> None:
@@ -343,6 +379,7 @@ class Transaction:
                 principal=principal,
                 earlier=self.earlier,
                 carried=self.carried,
+                rollback=self.options.rollback,
                 dry_run=self.options.dry_run,
             )
         self.check_principal(principal)
@@ -370,10 +407,11 @@ class Transaction:
         knows_something = not self.memo.is_empty or self.reads.read_untrusted or self.decisions.announce_step
         return knows_something and not (self.remote.started or self.remote.ended)
 
-    async def begin(self, find_principal: Callable[[], Awaitable[Principal]]) -> None:
+    async def begin(self, find_principal: Callable[[], Awaitable[Principal]], caller: Caller) -> None:
         """Start the saga before its first step. ``find_principal`` is needed if no task has told the principal."""
         if self._principal is None:
             self.act_for(await find_principal())
+        await self.mark_threads(caller)
         with suppress(WorkflowAlreadyStartedError):
             await self.remote.begin()
         await self.remote.hold()
@@ -412,13 +450,13 @@ class Transaction:
             self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
             return self.state
         cause = self._why_not_commit(failure)
-        deadline = self.next_deadline() if cause is None and remote.ended is None else None
+        deadline = self.next_deadline() if (cause is None or cause.kept) and remote.ended is None else None
         if deadline and (report := await remote.status()).state is SagaState.OPEN:
             await self._pause(self.options.keep_open, for_message=True)
             self.state = Finished(None, report, open_until=deadline)
             return self.state
         report = await self._end(cause, error, caller)
-        finished = self.state = await self._finished(report)
+        finished = self.state = await self._finished(report, cause)
         # A thread that does not learn of a rollback would go on telling its user that the effects exist.
         caller.is_optional = True
         for thread in self.threads.values():
@@ -427,12 +465,19 @@ class Transaction:
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
         if self.memo.finishes:
-            self.state = await self._finished(await self._end_first_part(cause or (report and report.cause)))
+            if cause is None and report is not None and report.state not in LASTING:
+                cause = report.cause
+            self.state = await self._finished(
+                await self._end_first_part(None if cause and cause.kept else cause), cause
+            )
         return self.state
 
-    async def _finished(self, report: SagaReport | None) -> Finished:
+    async def _finished(self, report: SagaReport | None, cause: Cause | None) -> Finished:
         if report is not None and report.state is not SagaState.COMMITTED:
-            return Finished(self.state.failure, report, await notice_of(self.engine, report))
+            # The saga may have been stopped for another reason, just before this one has reached it.
+            is_for_flaw = bool(cause and cause.kept and report.cause and report.cause.message == cause.message)
+            has_only_flaw = is_for_flaw and report.state is SagaState.KEPT
+            return Finished(self.state.failure, report, await notice_of(self.engine, report), has_only_flaw)
         for refusal in map(masked_for_log, self.memo.refusals() if report else ()):
             logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
         return Finished(self.state.failure, report)
@@ -464,7 +509,7 @@ class Transaction:
         """Send an event for each undo that is done, once."""
         shown = self.shown_undos
         for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
-            if step.compensation is Compensation.DONE and shown is not None and step.no not in shown:
+            if step.was_undone and shown is not None and step.no not in shown:
                 shown.add(step.no)
                 caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})
 
@@ -476,7 +521,7 @@ class Transaction:
         cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
         if remote.started and remote.ended is None:
             try:
-                if cause and (self.memo.undeclared or any(entry.pivots for entry in self.memo.entries)):
+                if cause and self._has_notes_for_failure():
                     await self.save()
                 async with self.decisions.sending() as decisions:
                     await self.showing_undos(remote.end(cause, self.answer, decisions), caller, lambda: cause)
@@ -498,23 +543,41 @@ class Transaction:
         cause = cause.model_copy(update={"undeclared": tuple(sorted(self.memo.undeclared))})
         return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
 
+    def _has_notes_for_failure(self) -> bool:
+        """Whether the saga needs the newest notes if it does not commit: for its report, or for a later resume."""
+        has_pivot = any(entry.pivots for entry in self.memo.entries)
+        return has_pivot or bool(self.memo.undeclared) or not self.options.is_strict
+
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
-        memo = self.memo
-        if isinstance(error, Exception) and not memo.decision.failed_check:
+        """Return why the saga can't commit. If that cause is ``kept``, nothing is undone for it."""
+        decision = self.memo.decision
+        if isinstance(error, Exception) and not decision.failed_check:
             return _cause_of(error)
-        if not isinstance(error, Exception | None) or self.unfinished or memo.is_midway():
-            return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-        if reason := memo.decision.failed_check or memo.decision.abort_reason:
-            return Cause(kind=CauseKind.CHECK if memo.decision.failed_check else CauseKind.ABORTED, message=reason)
+        if not isinstance(error, Exception | None):
+            return _STOPPED
+        if decision.failed_check:
+            return Cause(kind=CauseKind.CHECK, message=decision.failed_check)
+        if decision.abort_reason:
+            return Cause(kind=CauseKind.ABORTED, message=decision.abort_reason)
+        if flaw := self._flaw():
+            may_stay = not self.options.is_strict and self.remote.started and bool(self.memo.effects())
+            return flaw.model_copy(update={"kept": may_stay})
+        return self._why_refused() or (None if self.remote.started else self._why_incomplete())
+
+    def _flaw(self) -> Cause | None:
+        """Return what is missing from a run that has returned without an error."""
+        memo = self.memo
+        if self.unfinished or memo.is_midway():
+            return _STOPPED
         if cause := self.why_unfinished():
             return cause
         if message := memo.why_misjudged():
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=memo.advice_on_forgotten())
-        return self._why_refused() or (None if self.remote.started else self._why_incomplete())
+        return None
 
     def _why_refused(self) -> Cause | None:
         refused = self.memo.refused()
-        if not refused or self.options.on_refusal == "continue":
+        if not refused or not self.options.is_strict:
             return None
         first = refused[0]
         message = first.refusal or f"{first.tool} was interrupted, and the run has ended without it"

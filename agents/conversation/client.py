@@ -43,7 +43,7 @@ from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.model.types import Effect, Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.approvals import describe_undo
@@ -416,9 +416,7 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
         if step.no in left or step.in_effect
     ]
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.
-    undoes = saga.state is SagaState.COMMITTED or (
-        is_open and all(tool.effect is Effect.COMPENSABLE for _, tool in steps)
-    )
+    undoes = saga.state in LASTING or (is_open and all(tool.effect is Effect.COMPENSABLE for _, tool in steps))
     effects = [
         WithdrawnEffect(
             saga=saga_id,

@@ -28,11 +28,13 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
+    LASTING,
     Cause,
     CauseKind,
     SagaReport,
     SagaState,
     can_go_forward,
+    keeps_calls,
     undid_nothing,
 )
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
@@ -45,6 +47,9 @@ _FIRST_PAGE, _LARGEST_PAGE = 16, 128
 
 _Lost = Literal["none", "some", "all"]
 """How many of a saga's effects a branch does not know."""
+
+_INTACT = {SagaState.OPEN, *LASTING}
+"""The states of a saga of which nothing is being undone."""
 
 _FORKED = "the conversation went back to an earlier point"
 
@@ -159,7 +164,7 @@ class Fork:
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
                 # Without checkpoints elsewhere, it belongs to this branch, also if its block has made later calls.
-                if saga_id in found.others or saga.state not in {SagaState.OPEN, SagaState.COMMITTED}:
+                if saga_id in found.others or saga.state not in _INTACT:
                     left.append((saga, await self._lost(saga_id, found)))
         for saga, lost in left if self.undoes else ():
             await self._check(saga.as_report(), lost, continues=continues)
@@ -169,7 +174,7 @@ class Fork:
         for saga, lost in left:
             report = await self._undo(saga.as_report(), lost)
             self.undone += [report] if report.state is not saga.state else []
-            is_undone = report.state not in {SagaState.OPEN, SagaState.COMMITTED}
+            is_undone = report.state not in _INTACT
             # By default, a run that an operator has revoked is not replayed.
             if is_undone and lost == "all" and self._is_origins(saga.id) and (self.undoes or report in self.undone):
                 self.starts_over = True
@@ -179,7 +184,7 @@ class Fork:
     @property
     def committed(self) -> list[str]:
         """The sagas that stay committed."""
-        return [report.id for report, _ in self.notices if report.state is SagaState.COMMITTED]
+        return [report.id for report, _ in self.notices if report.state in LASTING]
 
     async def pass_on(self) -> None:
         """Give the run the results and costs of the calls that stay committed: an edit must not reset the limits."""
@@ -208,10 +213,10 @@ class Fork:
         return "all" if later == effects else "some" if later else "none"
 
     async def _check(self, saga: SagaReport, lost: _Lost, *, continues: bool) -> None:
-        is_over = saga.state not in {SagaState.OPEN, SagaState.COMMITTED} and not can_go_forward(saga)
+        is_over = saga.state not in _INTACT and not can_go_forward(saga)
         if continues and is_over and lost != "all" and self._is_origins(saga.id):
             raise SagaRolledBack(saga)
-        if saga.state is not SagaState.COMMITTED or lost == "none":
+        if saga.state not in LASTING or lost == "none":
             return
         if lost == "some" and self._is_origins(saga.id):
             raise CountermandError(
@@ -233,7 +238,7 @@ class Fork:
         if report.state is SagaState.OPEN and not self._continues(report.id, lost):
             ended = await self.transaction.saga(report.id).end(Cause(kind=CauseKind.NOT_COMMITTED, message=_FORKED))
             report = ended.report if ended else report
-        if report.state is SagaState.COMMITTED and self.undoes and lost == "all" and await revocable(client, report.id):
+        if report.state in LASTING and self.undoes and lost == "all" and await revocable(client, report.id):
             actor = f"customer:{self.principal.user or 'anonymous'}"
             return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED)
         return report
@@ -246,7 +251,7 @@ class Fork:
         engine = self.transaction.engine
         remaining = await _in_effect(await engine.client(), report.id)
         self.tools.update(step.tool for step, effect in remaining if effect is Effect.IRREVERSIBLE)
-        if report.state is not SagaState.COMMITTED:
+        if report.state not in LASTING:
             self.notices.insert(0, (report, await notice_of(engine, report, earlier=True)))
         elif remaining:
             self.notices.insert(0, (report, _still_in_effect(remaining)))
@@ -270,19 +275,23 @@ class ThreadOfRun:
     fork: Fork
     run_id: object
 
+    async def mark(self, caller: Caller) -> None:
+        """Let later runs of the thread know that it has a saga."""
+        await self.marks.saga_begins(caller)
+
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
         report = finished.report
         # A notice would drop the tasks with which the run can be resumed, and the messages are true without it.
         resumable = report is not None and finished.failure is not None and can_go_forward(report)
-        if report is not None and finished.notice and not (undid_nothing(report) or resumable):
+        if report is not None and finished.notice and not (undid_nothing(report) or resumable or keeps_calls(report)):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
         if not self.marks.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
 
     async def _has_lost_thread(self, report: SagaReport | None, caller: Caller) -> bool:
         """Whether the saga has committed, and another run has written the thread's newest checkpoint."""
-        if report is None or report.state is not SagaState.COMMITTED:
+        if report is None or report.state not in LASTING:
             return False
         newest = await self.thread.origin(caller)
         return newest is None or newest.stamp.saga != self.transaction.remote.id
@@ -310,7 +319,7 @@ class ThreadOfRun:
     async def _take_over(self, saga_id: str, branch: Thread, caller: Caller) -> None:
         engine, remote = self.transaction.engine, self.transaction.saga(saga_id)
         report = (await read_saga(await engine.client(), saga_id)).as_report()
-        if report.state is SagaState.COMMITTED:
+        if report.state in LASTING:
             await self._merge(report, branch, caller)
         elif report.state is SagaState.OPEN and (progress := await remote.progress()) and progress.paused:
             # Its question is no longer on the thread, so nobody can resume it.

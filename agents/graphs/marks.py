@@ -1,8 +1,13 @@
-"""Tells a run whether another one with a saga has ended on its thread meanwhile, without reading the thread's states.
+"""Tells a run what it has to know of its thread's sagas, without asking Temporal or reading the thread's states.
 
-Of two runs that overlap, the one that writes last is the thread, and has to take over the other's messages if that has
-committed. To find the other means to read every checkpoint since the run began, each with its whole state. So a run
-with a saga leaves a *mark* when it ends: an empty checkpoint in a namespace of its own. Other runs only compare marks::
+A *mark* is an empty checkpoint in a namespace of its own. Marks answer two questions.
+
+**Has this thread ever had a saga?** Its first mark is written before its first saga begins. A thread without a mark has
+nothing to continue or to roll back, so its runs need no connection to Temporal.
+
+**Has another run with a saga ended meanwhile?** Of two runs that overlap, the one that writes last is the thread, and
+has to take over the other's messages if that has committed. To find the other means to read every checkpoint since the
+run began, each with its whole state. So a run with a saga leaves a mark when it ends, and other runs compare marks::
 
     run A    mark 1 . . . . . . . . . . . . . . . .  mark 2: reads the thread, and finds B
     run B         mark 1 . . . writes mark 2, commits
@@ -12,8 +17,10 @@ B may also leave its mark just after A has looked. A's checkpoints are complete 
 not its own after its commit, and adds its messages itself.
 """
 
+import asyncio
+
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.transaction import logger
@@ -21,47 +28,83 @@ from countermand.agents.graphs.threads import Thread
 
 _NAMESPACE = "countermand_marks"
 
+_FIRST = "00000000-0000-6000-8000-000000000000"
+"""The id of a thread's first mark. It sorts before all others, and stands for no run that has ended."""
+
+_BLOCKED_AFTER = 5.0
+"""Seconds after which a run's event loop counts as blocked, perhaps by the very call that waits for a mark."""
+
 
 class Marks:
     """The marks of a thread, as one run sees them.
 
     Attributes:
+        has_sagas: Whether the thread may have had a saga before the run began.
         was_alone: Whether the run has ended, and is known to have missed no run with a saga.
     """
 
     def __init__(self, thread: Thread) -> None:
+        self.has_sagas = False
         self.was_alone = False
         self._thread = thread
         self._at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": _NAMESPACE}}
         self._at_begin: str | None = None
+        # Until the thread has a mark: the thread or task of the run, which can use its checkpointer.
+        self._writer: Caller | None = None
+        self._writing: asyncio.Task[RunnableConfig] | None = None
 
     async def run_begins(self, caller: Caller) -> None:
         """Note the newest mark. Call this before the thread is read, which then has all that the mark stands for."""
-        self._at_begin = await self._newest(caller)
+        newest = await self._newest(caller)
+        self.has_sagas = newest is not None
+        self._at_begin = newest or _FIRST
+        self._writer = None if self.has_sagas else caller
 
     def run_continues(self) -> None:
         """Note that the run continues one which has not ended, and so has not looked for the runs before this one."""
         self._at_begin = None
 
+    async def saga_begins(self, caller: Caller) -> None:
+        """Write the thread's first mark, unless it has one. Raises what the checkpointer raises.
+
+        A sync tool that an async node calls blocks the loop on which the mark is written. Such a call does not wait.
+        Its mark is still ahead of every checkpoint that could have its result.
+        """
+        writer = self._writer
+        if writer is None:
+            return
+        if self._writing is None:
+            saver = self._thread.saver
+            write = writer.call_in_background(saver.put, saver.aput, self._at, _mark(_FIRST), {"step": -1}, {})
+            self._writing = asyncio.create_task(write)
+        if not caller.blocks(writer):
+            await asyncio.wait([self._writing], timeout=_BLOCKED_AFTER)
+        if self._writing.done():
+            self._writing.result()
+
     async def run_ends(self, caller: Caller, *, leaves_mark: bool) -> None:
-        """Compare the marks, and then leave one if the run may have a saga that commits or pauses."""
+        """Compare the marks, and then leave one if the run may have a saga whose effects stay, or that pauses."""
         try:
-            self.was_alone = await self._newest(caller) == self._at_begin
+            if self._writing is not None:
+                await self._writing
+            self.was_alone = await self._newest(caller) in {None, self._at_begin}
             if leaves_mark:
-                await self._leave(caller)
+                saver = self._thread.saver
+                await caller.call(saver.put, saver.aput, self._at, _mark(), {"step": -1}, {})
+                self._writer = None
         except Exception as problem:  # noqa: BLE001 - the saga has to end, also if the checkpointer is closed by now
             self.was_alone = False
             logger.info("a run could not use the marks of thread %s: %r", self._thread.id, problem)
 
-    async def _newest(self, caller: Caller) -> str:
+    async def _newest(self, caller: Caller) -> str | None:
         # ``InMemorySaver.get_tuple`` would create the namespace, which would then be the first in the thread's lists.
         marks = await self._thread.newest(self._at, caller, limit=1)
-        return marks[0].checkpoint["id"] if marks else ""
+        return marks[0].checkpoint["id"] if marks else None
 
-    async def _leave(self, caller: Caller) -> None:
-        mark = empty_checkpoint()
-        # Ids are UUIDs that begin with 1 and sort by time. Applications that take a thread's newest checkpoint without
-        # naming a namespace must not get a mark.
-        mark["id"] = "0" + mark["id"][1:]
-        saver = self._thread.saver
-        await caller.call(saver.put, saver.aput, self._at, mark, {"step": -1}, {})
+
+def _mark(mark_id: str = "") -> Checkpoint:
+    mark = empty_checkpoint()
+    # Ids are UUIDs that begin with 1 and sort by time. Applications that take a thread's newest checkpoint without
+    # naming a namespace must not get a mark.
+    mark["id"] = mark_id or "0" + mark["id"][1:]
+    return mark

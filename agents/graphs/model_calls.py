@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, cast
 from uuid import UUID
 
@@ -11,7 +12,7 @@ from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
 from langchain_core.outputs import LLMResult
 from typing_extensions import override
 
-from countermand.agents.calls.caller import AsyncCaller, SyncCaller, is_on_loop
+from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, is_on_loop
 from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.step import agent_in
@@ -79,7 +80,7 @@ class _ModelWatcher(BaseCallbackHandler):
         model, name = model_in(metadata)
         call = self._calls[run_id] = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
         if _is_gated(transaction) and not is_on_loop():
-            SyncCaller(transaction.engine.submit, lambda _: _admit(transaction, call.agent)).wait()
+            SyncCaller(transaction.engine.submit, partial(_admit, transaction, call.agent)).wait()
 
     @override
     def on_llm_new_token(self, token: object, *, run_id: UUID, chunk: object = None, **kwargs: Any) -> None:
@@ -142,7 +143,7 @@ class _AsyncGate(AsyncCallbackHandler):
     @override
     async def on_chat_model_start(self, *args: Any, metadata: dict[str, Any] | None = None, **kwargs: Any) -> None:
         transaction = self._transaction
-        await AsyncCaller(transaction.engine.submit, lambda _: _admit(transaction, agent_in(metadata or {}))).wait()
+        await AsyncCaller(transaction.engine.submit, partial(_admit, transaction, agent_in(metadata or {}))).wait()
 
 
 def model_in(metadata: dict[str, Any]) -> tuple[str, str]:
@@ -161,13 +162,14 @@ def _is_gated(transaction: Transaction) -> bool:
     return bool(transaction.options.budgets or transaction.engine.limits_models)
 
 
-async def _admit(transaction: Transaction, agent: str | None) -> None:
+async def _admit(transaction: Transaction, agent: str | None, caller: Caller) -> None:
     """Wait until the budgets and then the rate limit allow a model call. Runs on the engine's loop."""
     budgets, remote, engine = transaction.options.budgets, transaction.remote, transaction.engine
     # A repeated request has no saga of its own, and a run that is past its pivot is completed.
     if budgets and not (transaction.first or transaction.is_finished or transaction.memo.finishes):
         try:
             request = ModelRequest(budgets=budgets, agent=agent)
+            await transaction.mark_threads(caller)
             await engine.client()
             async with remote.admitted():
                 if not transaction.is_finished:

@@ -20,7 +20,7 @@ from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
 from langgraph.types import Command
 
-from countermand.agents.calls.approvals import Question, addressed, answers_in
+from countermand.agents.calls.approvals import addressed, decisions_in, is_approval
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
     awaited_nodes,
@@ -129,6 +129,11 @@ class Run:
         return self._root.interrupted and self._root.resumable and not self._paused
 
     @property
+    def _may_meet_saga(self) -> bool:
+        """Whether the thread or the transaction may have a saga already. If not, Temporal has nothing to say."""
+        return self.transaction.remote.started or (self._marks is not None and self._marks.has_sagas)
+
+    @property
     def _session_limit(self) -> Limit:
         return (self.transaction.options.policy or Policy()).limits.session
 
@@ -173,7 +178,7 @@ class Run:
         """Continue the saga of the thread's checkpoint, or settle it."""
         transaction = self.transaction
         fork, self._since = await self._leave_branches(thread, origin, caller)
-        if origin and self._session_limit.is_set:
+        if origin and self._session_limit.is_set and self._may_meet_saga:
             # The last run does not know what those that overlapped with it have spent.
             spent = await spent_on(thread, transaction, caller, since=origin.stamp.since, until=thread.start)
             spent.pop(origin.stamp.saga, None)
@@ -190,6 +195,8 @@ class Run:
             head = replace(thread, checkpoint_id=None)
             of_run = ThreadOfRun(transaction, head, self._since, self._marks, fork, self._run_id)
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
+            if transaction.remote.started:
+                await of_run.mark(caller)
         transaction.memo.resumed_by.extend(self.delivery.resumed_by)
         # The ids that the thread owns are in its messages.
         stamp = Stamp(
@@ -223,7 +230,7 @@ class Run:
     async def _begin_saga(self, caller: Caller) -> None:
         """Start the saga if only that can tell a later run what this one knows."""
         if self.transaction.needs_saga:
-            await self.transaction.begin(partial(self.delivery.principal, caller))
+            await self.transaction.begin(partial(self.delivery.principal, caller), caller)
 
     def _stamp_checkpoints(self, stamp: Stamp) -> None:
         # A notice may have moved the checkpoint that the run starts from.
@@ -246,7 +253,7 @@ class Run:
             found = await branches(thread, caller, start=thread.start)
             # A block may have run on another branch before.
             found.others.pop(self.transaction.remote.id, None)
-            if found.others:
+            if found.others and self._may_meet_saga:
                 fork.principal = await self.delivery.principal(caller)
                 await fork.leave(found, continues=self.input is None or isinstance(self.input, Command))
                 for report in fork.undone:
@@ -322,7 +329,8 @@ class Run:
 
     async def _mark_end(self, error: BaseException | None, caller: Caller) -> None:
         if self._marks:
-            may_last = self.transaction.remote.started and not is_failure(error)
+            keeps_calls = self.transaction.options.rollback == "on_request"
+            may_last = self.transaction.remote.started and (keeps_calls or not is_failure(error))
             # The block around a run may still begin its saga, and may handle the error.
             await self._marks.run_ends(caller, leaves_mark=may_last or not self.owns)
 
@@ -347,13 +355,14 @@ class Run:
             await self._save_recording()
         if finished.report is not None:
             caller.send(_report_event(finished.report))
-            if finished.notice and not isinstance(error, Exception | None):
+            if finished.notice and (finished.has_only_flaw or not isinstance(error, Exception | None)):
                 # No error tells the application.
                 logger.warning("saga %s: %s", finished.report.id, finished.notice)
         return finished
 
     async def _save_recording(self) -> None:
         if self._recorder is not None and self.transaction.first is None:
+            await self.transaction.engine.client()
             await self._recorder.save(self.transaction.engine.checkpoints, self.transaction.remote.id)
 
     async def _before_commit(self, caller: Caller) -> None:
@@ -376,7 +385,7 @@ class Run:
             # The check would look for effects that a dry run has not had, or that a later message may add.
             return False
         has_failed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
-        will_be_undone = self.owns and memo.effects() and transaction.why_unfinished()
+        will_be_undone = self.owns and transaction.options.is_strict and memo.effects() and transaction.why_unfinished()
         return not (has_failed or will_be_undone)
 
     async def _check_session(self, thread: Thread, caller: Caller) -> None:
@@ -426,7 +435,11 @@ class Run:
             stamp = await self._resume(thread, origin, caller)
             if origin.edits or thread.checkpoint_id:
                 self._go_on_after_edit(thread, origin, stamp.run)
-        elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
+        elif (
+            self._may_meet_saga
+            and await thread.is_answered_by(self.input, caller)
+            and await is_open(transaction, stamp)
+        ):
             stamp = await self._continue(origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
@@ -435,15 +448,24 @@ class Run:
                 transaction.memo.unfinished.dismiss_waiting(stamp.run)
                 transaction.memo.set_failed((), stamp.run, failed=True)
         else:
-            undone, stamp = await settle(transaction, stamp)
-            for report in undone:
-                notice = await notice_of(transaction.engine, report, earlier=report.id != stamp.saga)
-                if await thread.tell(report, notice, caller, run_id=origin.run_id):
-                    logger.warning("saga %s: %s", report.id, notice)
-                    caller.send(_report_event(report))
+            stamp = await self._settle(thread, origin, caller)
             if origin.was_turned_away and not await thread.is_answered_by(self.input, caller):
                 # Not at the end of that run, which could have been resumed instead.
                 await thread.close_calls(caller, run_id=origin.run_id)
+        return stamp
+
+    async def _settle(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
+        """End the thread's last saga, and add notices of what was undone. Returns the updated stamp."""
+        transaction = self.transaction
+        if not self._may_meet_saga:
+            transaction.earlier = transaction.earlier.merged(origin.stamp.earlier)
+            return origin.stamp
+        news, stamp = await settle(transaction, origin.stamp)
+        for report in news:
+            notice = await notice_of(transaction.engine, report, earlier=report.id != stamp.saga)
+            if await thread.tell(report, notice, caller, run_id=origin.run_id):
+                logger.warning("saga %s: %s", report.id, notice)
+                caller.send(_report_event(report))
         return stamp
 
     def _go_on_after_edit(self, thread: Thread, origin: Origin, run: str) -> None:
@@ -464,19 +486,18 @@ class Run:
 
     async def _resume(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
-        if any(map(Question.asked_by, origin.interrupts)):
+        if any(map(is_approval, origin.interrupts)):
             self.input = addressed(self.input, origin.interrupts) if isinstance(self.input, Command) else self.input
             if origin.keeps_answer:
                 # An approval does not replace that answer, so the task's next ``interrupt()`` would get it again.
                 await thread.drop_answer(caller)
         # An invalid answer raises before the saga is taken over, so that its question stays open.
-        answers = answers_in(self.input, origin.interrupts) if isinstance(self.input, Command) else []
+        decisions = decisions_in(self.input, origin.interrupts) if isinstance(self.input, Command) else {}
         stamp = await self._continue(origin, caller)
         await self._check_nodes(thread, origin.config, caller)
-        for answer in answers:
-            for entry in self.transaction.memo.entries:
-                entry.take(answer)
-        if answers:
+        for entry in self.transaction.memo.entries:
+            entry.take(decisions)
+        if decisions:
             # A rejection must outlast a crash that comes before its call is sent again.
             await self.transaction.save()
         if names_interrupts(self.input):
@@ -487,8 +508,13 @@ class Run:
         transaction, stamp = self.transaction, origin.stamp
         self._root.name = stamp.run
         self.watcher.endings.continues = True
-        if stamp.saga != transaction.remote.id:
+        transaction.asked_in_words.pop(stamp.run, None)
+        if stamp.saga != transaction.remote.id and self._may_meet_saga:
             stamp = await resume(transaction, origin)
+        elif stamp.saga != transaction.remote.id:
+            # Runs that resume it at the same time then share their saga.
+            transaction.remote = transaction.saga(stamp.saga)
+            transaction.earlier = transaction.earlier.merged(stamp.earlier)
         await self._load_ids(caller)
         return stamp
 

@@ -36,7 +36,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
-"""The entry of the metadata by which a nested graph with ``on_refusal="continue"`` marks its tasks."""
+"""The entry of the metadata by which a nested graph whose refusals roll nothing back marks its tasks."""
 
 
 @dataclass
@@ -147,6 +147,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._read_messages(graph, outputs, graph.step + 1)
             self._end_graph(graph, execution, None)
         elif execution and execution.run_id == run_id:
+            self._pause_for_question(execution)
             self.endings.node_returned(execution.speaker, outputs)
             # After a timeout, an attempt may return when the next one has begun.
             if self._executions[execution.id] is execution:
@@ -161,8 +162,11 @@ class TaskWatcher(GraphCallbackHandler):
             execution.graph.interrupted = True
             if execution.run_id == run_id:
                 self._note_pause(execution, error)
-        elif is_failure(error):
-            self._note_failure(run_id)
+        else:
+            if execution and execution.run_id == run_id and isinstance(error, Exception):
+                self._pause_for_question(execution)
+            if is_failure(error):
+                self._note_failure(run_id)
 
     @override
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
@@ -410,6 +414,19 @@ class TaskWatcher(GraphCallbackHandler):
                 continue
             if not self._transaction.graph_tools.is_declared(message.name, in_subgraph=graph is not self.root):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
+
+    def _pause_for_question(self, execution: _Execution) -> None:
+        """Interrupt a task that ends although a call within it waits for the user's yes or no.
+
+        Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
+        never reaches the chat, and the tool reports a failed subagent. So its task is interrupted here instead.
+        """
+        if execution.task.question is None or execution.task.is_left_over or not execution.graph.resumable:
+            return
+        interrupt = GraphInterrupt((execution.task.question,))
+        execution.graph.interrupted = True
+        self._note_pause(execution, interrupt)
+        raise interrupt
 
     def _note_pause(self, execution: _Execution, interrupt: GraphInterrupt) -> None:
         """Note that a task has to run again before the saga can commit."""

@@ -42,12 +42,14 @@ from countermand.saga.driven.messages import Ended, Progress
 from countermand.saga.model.errors import CountermandError, Overloaded, SagaRolledBack
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import (
+    LASTING,
     UNFINISHED,
     Cause,
     CauseKind,
     SagaReport,
     SagaState,
     can_go_forward,
+    keeps_calls,
     undid_nothing,
 )
 from countermand.saga.model.types import Frozen
@@ -119,6 +121,7 @@ class Origin:
 
     Attributes:
         config: Identifies the checkpoint that the run has written.
+        is_named: The run names its checkpoint, as a replay does.
         is_unfinished: A task of that run has failed, or was interrupted.
         is_paused_here: The very checkpoint that the run starts from has interrupts without an answer.
         interrupts: Those of that checkpoint; or if it has none, those that an update has come after.
@@ -132,6 +135,7 @@ class Origin:
     edits: int
     written: datetime
     run_id: object
+    is_named: bool
     is_unfinished: bool
     is_paused_here: bool
     interrupts: tuple[Interrupt, ...]
@@ -220,6 +224,7 @@ class Thread:
             edits=len(edits),
             written=datetime.fromisoformat(saved.checkpoint["ts"]),
             run_id=saved.metadata.get("run_id"),
+            is_named=self.checkpoint_id is not None,
             is_unfinished=bool(saved.pending_writes),
             is_paused_here=bool(newest_first[0]),
             interrupts=next(filter(None, newest_first), ()),
@@ -360,34 +365,37 @@ async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
     """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
     progress = await transaction.saga(stamp.saga).progress()
     state = progress.ended.report.state if progress and progress.ended else None
-    return not stamp.finishes and (progress is None or state in {SagaState.COMMITTED, SagaState.COMPENSATED})
+    return not stamp.finishes and (progress is None or state in {*LASTING, SagaState.COMPENSATED})
 
 
 async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaReport], Stamp]:
     """Prepare a thread for new input: end its last saga, unless that waits for a message.
 
-    Returns the rollbacks and revocations that the thread has to learn of, and its updated stamp.
+    Returns the sagas whose ends the thread has to learn of, and its updated stamp.
     """
-    last, client = await _continue_or_end(transaction, stamp), await transaction.engine.client()
-    undone = [last] if last and last.state is not SagaState.COMMITTED else []
-    committed, unsettled = [*stamp.committed, *([last.id] if last and last.steps and not undone else [])], list[str]()
-    for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in undone if is_unsettled(report))]):
+    last = await _continue_or_end(transaction, stamp)
+    client = await transaction.engine.client()
+    ended = [last] if last else []
+    unsettled: list[str] = []
+    for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in ended if is_unsettled(report))]):
         with suppress(SagaNotFound):
             report = (await read_saga(client, saga_id)).as_report()
-            undone = [earlier for earlier in undone if earlier.id != saga_id or report.state in UNFINISHED]
-            if report.state is SagaState.COMMITTED:
-                committed.append(saga_id)
-            elif report.state not in UNFINISHED:
-                undone.append(report)
+            if report.state not in UNFINISHED:
+                ended.append(report)
             if report.state in UNFINISHED or await awaits_decision(client, saga_id):
                 unsettled.append(saga_id)
-    if committed := committed[-REMEMBERED:]:
-        revoked = await revoked_among(client, committed)
-        undone += revoked
-        unsettled += [report.id for report in revoked if is_unsettled(report)]
-    kept = tuple(saga_id for saga_id in committed if all(report.id != saga_id for report in undone))
-    news = [report for report in undone if not undid_nothing(report)]
-    return news, stamp.model_copy(update={"committed": kept, "unsettled": tuple(unsettled), "asks": ()})
+    # Of two reports of a saga, the later one counts.
+    news = {report.id: report for report in ended}
+    lasting = [*stamp.committed, *(report.id for report in news.values() if report.steps and report.state in LASTING)]
+    lasting = lasting[-REMEMBERED:]
+    for revoked in await revoked_among(client, lasting) if lasting else ():
+        news[revoked.id] = revoked
+        if is_unsettled(revoked):
+            unsettled.append(revoked.id)
+    still_lasting = tuple(saga_id for saga_id in lasting if saga_id not in news or news[saga_id].state in LASTING)
+    stamp = stamp.model_copy(update={"committed": still_lasting, "unsettled": tuple(unsettled), "asks": ()})
+    not_committed = [report for report in news.values() if report.state is not SagaState.COMMITTED]
+    return [report for report in not_committed if not undid_nothing(report)], stamp
 
 
 def is_unsettled(report: SagaReport) -> bool:
@@ -453,16 +461,13 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
 
 async def _resume_ended(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
     stamp, report = origin.stamp, ended.report
-    if report.state is SagaState.NEEDS_ATTENTION and not (report.cause and report.cause.kind is CauseKind.RESTORED):
+    was_restored = report.cause is not None and report.cause.kind is CauseKind.RESTORED
+    if keeps_calls(report) or (report.state is SagaState.NEEDS_ATTENTION and not was_restored):
         # An operator may have decided since. After a restore, the run would repeat calls that they have accepted.
         report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
-    if report.state is SagaState.COMMITTED:
+    if report.state in LASTING and not _has_dropped_calls(progress):
         transaction.earlier = transaction.earlier.merged(ended.session)
-        transaction.memo.load(progress, committed_in=stamp.saga)
-        if stamp.finishes:
-            # Its process may have died between the two commits.
-            await transaction.saga(stamp.finishes).finish_by(stamp.saga)
-        return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
+        return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
     if can_go_forward(report) and _has_made_all(progress):
         # With a derived id, runs that resume it at the same time share their calls.
         rest = transaction.saga(rest_of(stamp.saga))
@@ -487,12 +492,34 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
     return stamp
 
 
+async def _reuse_calls(transaction: Transaction, origin: Origin, progress: Progress, *, is_kept: bool) -> Stamp:
+    """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
+    stamp = origin.stamp
+    if is_kept and not origin.is_named:
+        transaction.memo.continue_kept(progress, stamp.saga)
+        transaction.memo.unfinished.dismiss_waiting(stamp.run)
+    else:
+        transaction.memo.load(progress, committed_in=stamp.saga)
+    if stamp.finishes:
+        # Its process may have died between the two commits.
+        await transaction.saga(stamp.finishes).finish_by(stamp.saga)
+    return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
+
+
 def _is_intact(stopped: SagaReport) -> bool:
     return stopped.state is SagaState.COMMITTED or can_go_forward(stopped)
 
 
 def _within(origin: Origin, **sagas: str) -> Origin:
     return replace(origin, stamp=origin.stamp.model_copy(update=sagas))
+
+
+def _has_dropped_calls(progress: Progress) -> bool:
+    """Whether a kept saga has dropped a queued call. Its graph takes that call for made, and would not repeat it."""
+    if progress.ended is None or not keeps_calls(progress.ended.report):
+        return False
+    queued = [entry for entry in CallMemo.of(progress).entries if entry.queued and not entry.committed_in]
+    return any(entry.identity not in progress.done and not entry.refusal for entry in queued)
 
 
 def _has_made_all(progress: Progress) -> bool:

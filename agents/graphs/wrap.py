@@ -11,10 +11,12 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Itera
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from types import CoroutineType, FunctionType, NoneType
 from typing import Any, Literal, TypeVar, cast
 
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.cache.base import BaseCache, FullKey, Namespace
+from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command, GraphOutput, Interrupt
 from typing_extensions import override
@@ -48,6 +50,9 @@ OnRollback = Literal["raise", "return"]
 _REPEAT = "countermand_repeat"
 """The name of the node from which a stream has the result of a repeated request."""
 
+_MISTAKES = (StateGraph, Runnable, FunctionType, CoroutineType, NoneType)
+"""What people pass to ``wrap`` by mistake."""
+
 _Pairs = Mapping[FullKey, tuple[object, int | None]]
 
 
@@ -75,8 +80,13 @@ class RunResult(dict[str, Any]):
 
 def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
     """Return a copy of the graph whose runs are sagas. ``Countermand.wrap`` describes the options."""
-    if not isinstance(cast("object", graph), Pregel):
-        raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {type(graph).__name__}: call compile()")
+    # A mock with a ``spec`` passes ``isinstance``.
+    kind: type[object] = type(graph)
+    if not issubclass(kind, Pregel):
+        if issubclass(kind, _MISTAKES):
+            raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {kind.__name__}: call compile()")
+        # It stands in for a graph in a test. A declared tool that it calls raises ``NoTransaction``.
+        return graph
     if wrapping_of(graph):
         raise ValueError(f"the graph {graph.name!r} is already wrapped: wrap the original")
     if wrapping.on_rollback not in {"raise", "return"}:
@@ -238,7 +248,7 @@ class _Stream:
                 self._config = self._with_scope(self._config, outer.nested(options))
             return None
         owns, outer = outer is None, outer or CallScope(self._wrapping.begin(options), options)
-        if owns and "custom" in self._modes:
+        if owns and options.progress and "custom" in self._modes:
             outer.transaction.shown_undos = set()
         if (
             outer.transaction.options.dry_run
@@ -290,10 +300,10 @@ class _Stream:
             return
         report = finished.report
         own_error = None if isinstance(error, SagaRolledBack | SagaFailed) else error
-        # A caller may try again after its own error, so that error must not hide an effect that remains.
-        if own_error is not None and report.state is SagaState.COMPENSATED:
+        # A caller may try again after its own error, so that error must not hide an effect that it does not expect.
+        if own_error is not None and report.state in {SagaState.COMPENSATED, SagaState.KEPT}:
             raise finished.note_on(own_error)
-        if error is None and undid_nothing(report):
+        if error is None and (undid_nothing(report) or finished.has_only_flaw):
             return
         state: Any = self._values if run.watcher.output is None else run.watcher.output
         added = []
@@ -312,13 +322,16 @@ class _Stream:
     def _shown(self, caller: SyncCaller[Any]) -> Iterator[object]:
         with closing(caller.events()) as events:
             for event in events:
-                yield from self._formatted("custom", event)
+                yield from self._progress(event)
 
     async def _ashown(self, caller: AsyncCaller[Any]) -> AsyncGenerator[object]:
         async with aclosing(caller.events()) as events:
             async for event in events:
-                for chunk in self._formatted("custom", event):
+                for chunk in self._progress(event):
                     yield chunk
+
+    def _progress(self, event: JsonObject) -> list[object]:
+        return self._formatted("custom", event) if self._wrapping.options.progress else []
 
     def _formatted(self, mode: str, data: JsonObject | object, interrupts: tuple[Interrupt, ...] = ()) -> list[object]:
         """A chunk of the outermost graph as LangGraph would write it; none unless the reader has asked for its mode."""

@@ -18,6 +18,7 @@ from countermand.agents.calls.engine import Engine, ToolActivities
 from countermand.agents.context.store import ConversationStore
 from countermand.agents.models.prices import Prices
 from countermand.agents.packs import Pack
+from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
 from countermand.cache.connection import SharedRate
 from countermand.cache.feed import Feed
@@ -30,6 +31,20 @@ if TYPE_CHECKING:
     from countermand.agents.serving.runner import GraphRunner
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class HostedGraph:
+    """A graph that workers run.
+
+    Attributes:
+        begin: Begins its transactions; by default they are those of the plugin's workers.
+        loop: The event loop to which its clients are bound, if an async factory has built it.
+    """
+
+    graph: "Graph"
+    begin: "Begin | None" = None
+    loop: GraphLoop | None = None
 
 
 class GraphHost:
@@ -48,18 +63,12 @@ class GraphHost:
         self._pack = pack
         self._conversations = conversations
         self._feed = feed
-        self._added: dict[str, tuple[Graph, Begin | None]] = {}
+        self._added: dict[str, HostedGraph] = {}
         self._workers: _Workers | None = None
 
-    def add(self, name: str, graph: "Graph", begin: "Begin | None" = None) -> None:
-        """Serve a wrapped graph under a name, in place of any other with that name.
-
-        Args:
-            name: The name by which turns refer to it.
-            graph: The graph.
-            begin: Begins its transactions; by default they are those of the plugin's workers.
-        """
-        self._added[name] = (graph, begin)
+    def add(self, name: str, graph: HostedGraph) -> None:
+        """Serve a graph under the name by which turns refer to it, in place of any other with that name."""
+        self._added[name] = graph
 
     @asynccontextmanager
     async def hosting(self, client: Client) -> AsyncGenerator[None]:
@@ -94,19 +103,17 @@ class GraphHost:
                 if name != self._pack.graph_name:
                     raise CountermandError(f"the worker does not have the graph {name}: load its pack there too")
                 # Importing LangChain's agents takes a second, and clients and most workers never need them.
-                self.add(name, await asyncio.to_thread(self._pack.load_graph))
-            graph, begin = self._added[name]
-            if id(graph) not in workers.runners:
-                workers.runners[id(graph)] = await self._start_runner(workers, graph, begin, lease)
-            return workers.runners[id(graph)]
+                self.add(name, HostedGraph(await asyncio.to_thread(self._pack.load_graph)))
+            hosted = self._added[name]
+            if id(hosted.graph) not in workers.runners:
+                workers.runners[id(hosted.graph)] = self._start_runner(workers, hosted, lease)
+            return workers.runners[id(hosted.graph)]
 
-    async def _start_runner(
-        self, workers: "_Workers", graph: "Graph", begin: "Begin | None", lease: timedelta
-    ) -> "GraphRunner":
+    def _start_runner(self, workers: "_Workers", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
         from countermand.agents.serving.runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
 
-        begin = begin or self._begin_on(workers, lease)
-        return GraphRunner(graph, begin, self._conversations, self._feed, workers.context)
+        begin = hosted.begin or self._begin_on(workers, lease)
+        return GraphRunner(hosted.graph, begin, self._conversations, self._feed, workers.context, loop=hosted.loop)
 
     def _begin_on(self, workers: "_Workers", lease: timedelta) -> "Begin":
         from countermand.agents.calls.recorder import Recorder  # noqa: PLC0415 - as above

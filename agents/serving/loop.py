@@ -19,14 +19,9 @@ _THREADS = 2_000
 
 
 class GraphLoop:
-    """Starts with its creation, and runs until it is closed.
+    """Starts with its creation, and runs until it is closed."""
 
-    Args:
-        context: The context variables that its coroutines see, such as those of the tools' lifespans.
-    """
-
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(_THREADS))
         threading.Thread(target=self._run_forever, name="countermand-graph", daemon=True).start()
@@ -35,10 +30,14 @@ class GraphLoop:
         """Stop the loop."""
         self._loop.call_soon_threadsafe(self._loop.stop)
 
+    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+        """Start a coroutine on the loop, from any thread."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
     async def run(
-        self, work: Coroutine[object, object, T], on_cancel: Callable[[], None] = lambda: None
+        self, work: Coroutine[object, object, T], context: Context, on_cancel: Callable[[], None] = lambda: None
     ) -> asyncio.Task[T]:
-        """Run a coroutine on the loop, and return its task once that has ended.
+        """Run a coroutine on the loop with these context variables, and return its task once that has ended.
 
         If the caller is cancelled, this calls ``on_cancel``, cancels the task, and still waits for its end.
         """
@@ -46,7 +45,7 @@ class GraphLoop:
         ended = Future[asyncio.Task[T]]()
 
         def start() -> None:
-            task = self._loop.create_task(work, context=self._context.copy())
+            task = self._loop.create_task(work, context=context.copy())
             task.add_done_callback(ended.set_result)
             started.set_result(task)
 

@@ -1,7 +1,8 @@
 """Runs a served graph as the client of its turn's saga. A turn starts a new run after each wait or lost worker."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import Context
 from copy import copy
 from dataclasses import replace
@@ -15,6 +16,8 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
+from langgraph.store.base import BaseStore, Op, PutOp, Result
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import StateSnapshot
 from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
@@ -23,7 +26,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, pending_interrupts
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, TransactionOptions
+from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, TransactionOptions, logger
 from countermand.agents.context.attachments import AttachmentReader, user_message
 from countermand.agents.context.messages import from_json, provider_messages
 from countermand.agents.context.store import EXPIRED, TEXT, ConversationStore
@@ -52,6 +55,7 @@ class GraphRunner:
         conversations: Has the threads, unless the graph has a checkpointer that outlives this process.
         feed: Gets the words of its answers.
         context: The context variables that the graph's code sees.
+        loop: The event loop to use in place of its own.
 
     Raises:
         CountermandError: The graph can't hold a conversation.
@@ -64,16 +68,20 @@ class GraphRunner:
         conversations: ConversationStore,
         feed: Feed | None,
         context: Context,
+        *,
+        loop: GraphLoop | None = None,
     ) -> None:
         self.graph = servable(graph, begin)
         self.wrapping = replace(cast("Wrapping", wrapping_of(self.graph)), begin=begin, entrance=None)
         self.conversations = conversations
         self.feed = feed
         self.context = context
-        self.store = _store_of(self.graph, conversations)
+        self.checkpointer = _checkpointer_of(self.graph, conversations)
         self.files = AttachmentReader()
         self.has_breakpoints = _has_breakpoints(self.graph)
-        self.loop = GraphLoop(context)
+        self.loop = loop or GraphLoop()
+        self._owns_loop = loop is None
+        self._stores = defaultdict[str, BaseStore](_ProcessStore)
 
     async def run(self, given: RunInput) -> RunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
@@ -83,12 +91,38 @@ class GraphRunner:
             raise ApplicationError(str(error), non_retryable=True) from error
         return await _Run(self, given).run()
 
+    def store_for(self, tenant: str) -> BaseStore:
+        """The graph's store for long-term memory. A graph that was written for LangGraph's server has none."""
+        return self._stores[tenant] if self.graph.store is None else self.graph.store
+
     def close(self) -> None:
-        """Stop its event loop."""
-        self.loop.close()
+        """Stop its own event loop."""
+        if self._owns_loop:
+            self.loop.close()
 
 
-def _store_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
+class _ProcessStore(InMemoryStore):
+    """A store for a graph that has none. It warns at the first write, since no other process will find the data."""
+
+    _has_warned = False
+
+    @override
+    def batch(self, ops: Iterable[Op]) -> list[Result]:
+        return super().batch(self._noted(ops))
+
+    @override
+    async def abatch(self, ops: Iterable[Op]) -> list[Result]:
+        return await super().abatch(self._noted(ops))
+
+    def _noted(self, ops: Iterable[Op]) -> list[Op]:
+        operations = [*ops]
+        if not self._has_warned and any(isinstance(operation, PutOp) for operation in operations):
+            self._has_warned = True
+            logger.warning("the graph has no store, so what it stores ends with this process: compile it with store=")
+        return operations
+
+
+def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
     """The graph's own checkpointer, or Countermand's if the graph has none or only one in memory."""
     own = cast("Any", graph).checkpointer
     if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
@@ -136,12 +170,13 @@ class _Run:
         self._transaction = self._begin()
         self._ahead = WriteAhead(self._transaction, self._served, self._is_current)
         self._graph = copy(runner.graph)
+        self._graph.store = runner.store_for(self._tenant)
         self._config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
         self._output = Output()
 
     async def run(self) -> RunOutput:
         given = self._given
-        store = self._runner.store
+        store = self._runner.checkpointer
         head = given.checkpoint
         if head is None:
             await asyncio.sleep(TAKEOVER_DELAY)
@@ -190,7 +225,7 @@ class _Run:
         if cache is not None and start.digest and not head:
             cached = await cache.for_tenant(self._tenant).snapshot(self._thread, start.digest)
         saver = RunSaver(
-            self._runner.store,
+            self._runner.checkpointer,
             self._thread,
             self._given.name,
             self._ahead,
@@ -294,7 +329,7 @@ class _Run:
                         await self._show(words)
 
         try:
-            task = await self._runner.loop.run(read(), self._note_cancel)
+            task = await self._runner.loop.run(read(), self._runner.context, self._note_cancel)
         finally:
             drain.close()
         return asyncio.CancelledError() if task.cancelled() else task.exception()

@@ -56,6 +56,7 @@ def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection
         name=name,
         lease=lease,
         policy=options.policy or Policy(),
+        rollback=options.rollback,
         keep_open=options.keep_open,
         tools=tuple(sorted(tools_in(graph).keys() & set(served))),
         takes_model=takes_turn_context(graph),

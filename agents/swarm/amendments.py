@@ -129,9 +129,12 @@ def _is_placed(place: int, last: Last) -> bool:
 
 def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
     saga = saga_id(batch, line, ended.attempt)
-    status = {Ending.COMMITTED: "was already placed", Ending.COMPENSATING: "was left rolling back"}.get(
-        ended.state, "needs attention"
-    )
+    statuses = {
+        Ending.COMMITTED: "was already placed",
+        Ending.KEPT: "was partly placed",
+        Ending.COMPENSATING: "was left rolling back",
+    }
+    status = statuses.get(ended.state, "needs attention")
     return BadLine(
         number=line.number,
         field="id",

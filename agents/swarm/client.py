@@ -123,8 +123,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
             amendment = await _amendment(client, known, lines)
             if await _end_to_amend(client, known, amendment):
                 continue
-            # The swarm may have been paused for longer than the namespace keeps pages.
-            await store_pages(client, split_into_pages(batch_id, amendment.lines)[1], task_queue=task_queue)
+            await _continue_running(client, known, amendment, task_queue=task_queue)
             return True
         else:
             amendment = await _amendment(client, known, lines)
@@ -143,6 +142,14 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
         # If another client has resumed the batch meanwhile, what was read is out of date.
         if run == await newest_run(client, batch_id) and await _start(client, state, task_queue=task_queue):
             return True
+
+
+async def _continue_running(client: Client, known: SwarmStatus, amendment: Amendment, *, task_queue: str) -> None:
+    """Let a swarm whose batch is run again continue, unless an operator has paused it."""
+    # The swarm may have been paused for longer than the namespace keeps pages.
+    await store_pages(client, split_into_pages(known.batch.id, amendment.lines)[1], task_queue=task_queue)
+    if known.stopped:
+        await if_found(handle_of(client, known.batch.id).signal(Swarm.resume, "it was run again"))
 
 
 async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str) -> bool:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -24,6 +25,7 @@ from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, Frozen, Outcome
+from countermand.saga.model.wording import as_one_line, without_detail
 
 PAGE = "page/"
 """``page/<digest>`` holds a page of a batch."""
@@ -31,6 +33,9 @@ PAGE = "page/"
 PAGE_LINES = 200
 PAGE_BYTES = 256_000
 """The limits of a page; the server rejects payloads above 2 MB, and warns above 512 KB."""
+
+_NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
+"""A word with a digit, such as a request's id or a time."""
 
 Amounts = dict[str, int]
 """Minor units by currency."""
@@ -173,9 +178,13 @@ def _pages(batch_id: str, lines: Iterable[Line]) -> Iterator[Page]:
 
 
 class LineEnd(Frozen):
-    """How a line ended, and the money it moved. ``taken`` is the gross amount, before ``returned`` is subtracted."""
+    """How a line ended, and the money it moved. ``taken`` is the gross amount, before ``returned`` is subtracted.
+
+    ``reason`` is why it has failed, without the numbers and ids in which lines differ; empty if it has not failed.
+    """
 
     state: Ending
+    reason: str = ""
     taken: Amounts = Field(default={})
     returned: Amounts = Field(default={})
 
@@ -187,7 +196,9 @@ TERMINATED = LineEnd(state=Ending.NEEDS_ATTENTION)
 def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
     """How a line ended, from its saga's result."""
     taken, returned = money_moved(result, tools)
-    return LineEnd(state=result.ending, taken=taken, returned=returned)
+    cause = result.saga.cause
+    reason = _NUMBERED.sub("…", as_one_line(without_detail(cause.message))) if cause else ""
+    return LineEnd(state=result.ending, reason=reason, taken=taken, returned=returned)
 
 
 def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:

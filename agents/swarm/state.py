@@ -25,6 +25,7 @@ LISTED = 1_000
 
 _LETTERS = {
     Ending.COMMITTED: "c",
+    Ending.KEPT: "k",
     Ending.NO_EFFECT: "n",
     Ending.OPEN: "o",
     Ending.COMPENSATING: "r",
@@ -155,6 +156,19 @@ class StopAfter(Frozen):
         return limit is not None and failed >= limit
 
 
+class Streak(Frozen):
+    """The lines that have ended last, if all of them have failed for one ``reason``."""
+
+    reason: str = ""
+    lines: int = 0
+
+    def after(self, reason: str) -> "Streak":
+        """The streak after one more line. An empty ``reason`` means that the line has not failed."""
+        if not reason:
+            return Streak()
+        return Streak(reason=reason, lines=self.lines + 1 if reason == self.reason else 1)
+
+
 class LateRollback(Frozen):
     """An attempt that was undone completely only after it had ended, and the money that this returned."""
 
@@ -182,6 +196,7 @@ class SwarmState(Frozen):
     pending: dict[str, LineWait] = Field(default={}, description="By saga, the lines that wait for a provider.")
     ended: EndedField = Field(default_factory=EndedAttempts)
     failed: int = Field(default=0, description="Lines that failed since the start or the last resume.")
+    streak: Streak = Streak()
     taken: Amounts = Field(default={})
     returned: Amounts = Field(default={})
     withdrawn: tuple[int, ...] = Field(
@@ -221,6 +236,7 @@ class SwarmState(Frozen):
                 "stopped": False,
                 "cancelled": False,
                 "failed": 0,
+                "streak": Streak(),
                 "pending": {},
                 # A line may already be waiting for the retry that the swarm was cancelled before.
                 "again": tuple(dict.fromkeys((*self.again, *failures))),

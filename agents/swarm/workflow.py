@@ -11,7 +11,15 @@ from temporalio import workflow
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
 from countermand.agents.swarm.lines import TERMINATED, Line, LineEnd, Page, end_of, fetch_page, saga_id, wait_for_end
-from countermand.agents.swarm.state import MAX_PENDING, EndedAttempt, LateRollback, SwarmState, SwarmStatus, status_of
+from countermand.agents.swarm.state import (
+    MAX_PENDING,
+    EndedAttempt,
+    LateRollback,
+    Streak,
+    SwarmState,
+    SwarmStatus,
+    status_of,
+)
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput
 from countermand.agents.turn.relay import start_turn
@@ -20,6 +28,9 @@ from countermand.saga.model.toolset import served_tools
 
 ENDED_PER_QUERY = 5_000
 """How many attempts a query returns at most."""
+
+_SHORTEST_STREAK = 5
+"""The fewest lines in a row whose failures pause a swarm by default."""
 
 
 @dataclass(eq=False)
@@ -60,6 +71,7 @@ class Swarm:
         self._running: dict[int, Attempt] = {}
         self._pending = dict(start.pending)
         self._failed = start.failed
+        self._streak = start.streak
         self._taken, self._returned = Counter(start.taken), Counter(start.returned)
         self._pages: dict[int, Page] = {}
         self._started_in_run = 0
@@ -92,7 +104,10 @@ class Swarm:
     @workflow.signal(name="countermand.resume")
     def resume(self, _reason: str) -> None:
         """Start lines again."""
-        self._paused, self._stopped, self._failed = "", False, 0
+        self._paused = ""
+        self._stopped = False
+        self._failed = 0
+        self._streak = Streak()
 
     @workflow.signal(name="countermand.retry")
     def retry(self, reason: str) -> None:
@@ -185,11 +200,22 @@ class Swarm:
         self._returned.update(end.returned)
         del self._running[attempt.place]
         self._pending.pop(attempt.saga_id, None)
+        self._streak = self._streak.after(end.reason)
         if end.state is not Ending.COMMITTED:
             self._failed += 1
-            stop = self._start.stop_after
-            if stop and stop.reached(self._failed, self._start.batch.lines) and not self._paused:
-                self._paused, self._stopped = f"{self._failed} lines failed", True
+            if not self._paused and (why := self._why_pause()):
+                self._paused = why
+                self._stopped = True
+
+    def _why_pause(self) -> str:
+        """Return why the swarm starts no more lines after a failure, or an empty string if it continues."""
+        if stop := self._start.stop_after:
+            return f"{self._failed} lines failed" if stop.reached(self._failed, self._start.batch.lines) else ""
+        # Failures often end sooner than the successes that run with them.
+        is_long = self._streak.lines >= max(_SHORTEST_STREAK, self._start.concurrency)
+        if is_long and self._has_waiting():
+            return f"{self._streak.lines} lines in a row failed for one reason"
+        return ""
 
     async def _run_saga(self, attempt: Attempt, line: Line) -> LineEnd:
         """Start the attempt's saga, unless an earlier run has started it, and wait for its end."""
@@ -237,6 +263,7 @@ class Swarm:
                 "ended": self._ended,
                 "pending": dict(self._pending),
                 "failed": self._failed,
+                "streak": self._streak,
                 "taken": dict(self._taken),
                 "returned": dict(self._returned),
             }

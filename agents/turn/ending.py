@@ -10,6 +10,7 @@ class Ending(StrEnum):
 
     Attributes:
         COMMITTED: It committed, and its effects remain.
+        KEPT: It failed, and its finished calls stay in effect, as its graph's ``rollback`` says.
         NO_EFFECT: It committed without a lasting effect, as when it only answers a question.
         COMPENSATING: Its rollback is still under way.
         COMPENSATED: It was rolled back, and every effect is known to be gone.
@@ -18,6 +19,7 @@ class Ending(StrEnum):
     """
 
     COMMITTED = "committed"
+    KEPT = "kept"
     NO_EFFECT = "no_effect"
     COMPENSATING = "compensating"
     COMPENSATED = "compensated"
@@ -35,6 +37,8 @@ def ending_of(state: SagaState, *, no_effect: bool) -> Ending:
     match state:
         case SagaState.COMMITTED:
             return Ending.NO_EFFECT if no_effect else Ending.COMMITTED
+        case SagaState.KEPT:
+            return Ending.KEPT
         case SagaState.COMPENSATED:
             return Ending.COMPENSATED
         case SagaState.COMPENSATING:

@@ -21,9 +21,9 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, only_watches, undid_nothing
+from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, keeps_calls, only_watches, undid_nothing
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, SagaOptions
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
@@ -137,6 +137,10 @@ class TurnResult(Frozen):
         # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
         said = [each for each in self.messages if not (isinstance(each, ToolMessage) and each.status == "error")]
         answer = _shown(said[-1]) if said else _NO_ANSWER
+        if self.ending is Ending.KEPT:
+            # The agent's last words may be its whole answer, of which nothing was undone.
+            last_words = [each.text for each in said[-2:-1] if isinstance(each, AIMessage) and not each.tool_calls]
+            return "\n\n".join([*last_words, answer])
         if self.open_until is None:
             return answer
         return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
@@ -173,15 +177,29 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 def describe_rollback(report: SagaReport) -> str:
     """Describe a rollback for the user. The text is built from the report, since the model may be what failed."""
-    outcome, nothing_left = _outcome(report)
+    outcome, nothing_left = (_what_stays(report), "") if keeps_calls(report) else _outcome(report)
     return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
+
+
+def _what_stays(report: SagaReport) -> str:
+    kept = ", ".join(f"{step.tool} (step {step.no})" for step in report.steps if step.is_finished)
+    unresolved = f" Not resolved yet: {_residuals(report)}." if report.residuals else ""
+    return f"Not completed: {_cause(report)}. These calls stay in effect: {kept}.{unresolved}"
+
+
+def _cause(report: SagaReport) -> str:
+    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
+    return as_one_line(why).rstrip(".")
+
+
+def _residuals(report: SagaReport) -> str:
+    return "; ".join(residual.for_customer().message for residual in report.residuals)
 
 
 def _outcome(report: SagaReport) -> tuple[str, str]:
     """Return the rollback's description, and a closing sentence that is empty unless no effect remains."""
-    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
-    cause = as_one_line(why).rstrip(".")
-    left = "; ".join(residual.for_customer().message for residual in report.residuals)
+    cause = _cause(report)
+    left = _residuals(report)
     if only_watches(report):
         return f"Rolling back: {cause}. Not final yet: {left}.", ""
     if report.state is SagaState.COMPENSATING:
@@ -191,7 +209,10 @@ def _outcome(report: SagaReport) -> tuple[str, str]:
         return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.", ""
     if left:
         return f"Rolled back: {cause}. Not undone: {left}.", ""
-    undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
+    undone = sorted(
+        (step for step in report.steps if step.undo_no and step.outcome is not Outcome.REFUSED),
+        key=lambda step: step.undo_no or 0,
+    )
     if not undone:
         return f"Rolled back: {cause}.", "Nothing had been done."
     names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)

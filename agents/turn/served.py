@@ -5,6 +5,7 @@ from operator import not_
 
 from pydantic import Field
 
+from countermand.saga.driven.messages import Rollback
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
@@ -18,6 +19,7 @@ class ServedGraph(Frozen):
         task_queue: The task queue of its application. None for the graph of a pack, which every worker has.
         run_queue: Where its runs are made, if not on the task queue that is named after the graph.
         policy: The limits and approvals for all its calls.
+        rollback: What undoes the calls of a turn.
         keep_open: How long uncommitted effects wait for the next message. By default they end with their turn.
         tools: Those of its tools that the workers have to serve.
         takes_model: Whether a turn can choose its model, because its context is a ``TurnContext``.
@@ -28,6 +30,7 @@ class ServedGraph(Frozen):
     task_queue: str | None = Field(default=None, exclude_if=not_)
     run_queue: str | None = Field(default=None, exclude_if=not_)
     policy: Policy = Field(default_factory=Policy)
+    rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     keep_open: timedelta | None = Field(default=None, exclude_if=not_)
     tools: tuple[str, ...] = ()
     takes_model: bool = False

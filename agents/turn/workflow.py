@@ -38,7 +38,7 @@ from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaSt
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.usage import Usage
-from countermand.saga.model.wording import as_one_line, as_time
+from countermand.saga.model.wording import as_one_line, as_time, for_developer
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.limits import SessionState
@@ -134,6 +134,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
         # A file is often a third party's text.
         earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
         options=turn.options,
+        rollback=turn.graph.rollback,
         dry_run=turn.dry_run,
     )
 
@@ -205,7 +206,7 @@ class GraphTurn(ApplicationSaga):
             except ActivityError as error:
                 losses += 1
                 if losses == MAX_LOSSES or _is_final(error):
-                    self._give_up(f"the graph could not be run: {as_one_line(str(error.cause))}")
+                    self._give_up(for_developer("the graph could not be run", as_one_line(str(error.cause))))
                     return
                 run = await self._after_loss(run, error, losses)
             else:
@@ -216,7 +217,7 @@ class GraphTurn(ApplicationSaga):
                 stopped = {"checkpoint": output.thread.checkpoint, "answers": answers, "has_waited": has_waited}
                 run = run.model_copy(update=stopped)
             if risk := self._notes.get(RISK):
-                self._give_up(f"the run was cut off, and can't continue: {risk}")
+                self._give_up(for_developer("the run was cut off, and can't continue", str(risk)))
             if self._is_over() and not run.has_committed:
                 return
         self._conclude(turn, output)
@@ -296,6 +297,8 @@ class GraphTurn(ApplicationSaga):
         stands = committed or open_until or (undid_nothing(report) and messages)
         if not stands:
             messages.append(AIMessage(describe_rollback(report)))
+        # The thread of a run that has returned is true, unless some of its effects are undone.
+        is_thread_true = (stands or report.state is SagaState.KEPT) and not open_until
         return TurnResult(
             session=turn.session,
             turn=turn.turn,
@@ -305,7 +308,7 @@ class GraphTurn(ApplicationSaga):
             usage=self._models.usage,
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
-            thread=self._thread if stands and not open_until else self._committed_thread,
+            thread=self._thread if is_thread_true else self._committed_thread,
             no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
             messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],

@@ -102,7 +102,7 @@ class Suite:
         tools = self._declared if policy else self._plain
         agent: Any = create_agent(model, tools, checkpointer=InMemorySaver())  # pyright: ignore[reportUnknownVariableType]
         if policy:
-            agent = sagas.wrap(agent, policy=policy, on_refusal="continue")
+            agent = sagas.wrap(agent, policy=policy, rollback="on_error")
         # AgentDojo makes the calls of one message in order.
         thread = {"configurable": {"thread_id": "1"}, "max_concurrency": 1}
         decision = {"decisions": [{"type": "reject" if run["injection_task_id"] else "approve"}]}

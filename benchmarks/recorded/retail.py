@@ -25,7 +25,7 @@ SIDES = PLAIN, GUARDED = "langgraph", "countermand"
 DEFAULTS, ALTERNATIVES = "countermand_defaults", "countermand_alternatives"
 SETTINGS = {
     PLAIN: "langgraph",
-    GUARDED: "countermand, on_refusal=continue",
+    GUARDED: "countermand, rollback=on_error",
     DEFAULTS: "countermand, defaults",
     ALTERNATIVES: "countermand, alternatives declared",
 }
@@ -82,7 +82,7 @@ class Desk:
         guarded = case.side != PLAIN
         terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
         if case.side == GUARDED:
-            terms["on_refusal"] = "continue"
+            terms["rollback"] = "on_error"
         agent: Any = create_agent(model, self._tools[case.side])  # pyright: ignore[reportUnknownVariableType]
         if guarded:
             agent = self.sagas.wrap(agent, **terms)

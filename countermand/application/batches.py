@@ -11,8 +11,8 @@ from countermand.agents.packs import Pack
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
 from countermand.agents.swarm.lines import Line, load_lines
-from countermand.agents.swarm.report import LineReport, handle_of, read_line
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.report import LineReport, handle_of, read_failures, read_line
+from countermand.agents.swarm.state import SwarmState, SwarmStatus
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.types import JsonObject
 
@@ -34,12 +34,26 @@ def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence
 
 
 async def run_to_end(client: Client, lines: Sequence[Line], start: SwarmState, task_queue: str) -> list[LineReport]:
-    """Run or resume a batch; returns the last attempt at each of these lines."""
+    """Run or resume a batch; returns the last attempt at each of these lines. Raises ``SwarmConflict``."""
     batch_id = start.batch.id
     await swarms.start(client, batch_id, lines, start, task_queue=swarms.queue_of_swarms(task_queue))
+    async for status, _ in swarms.watch(client, batch_id):
+        if status.stopped and not status.running and status.ended < status.lines:
+            raise swarms.SwarmConflict(await _why_paused(client, status))
     end = await handle_of(client, batch_id).result()
     if end.waiting:
         raise swarms.SwarmConflict(f"batch {batch_id!r} was cancelled: see 'countermand swarm report {batch_id}'")
     stored = await load_lines(client, end.batch)
     last = {stored[attempt.place].id: attempt for attempt in end.ended}
     return await bounded_gather(lambda line: read_line(client, batch_id, line, last[line.id]), lines)
+
+
+async def _why_paused(client: Client, status: SwarmStatus) -> str:
+    batch_id = status.batch.id
+    failures = await read_failures(client, batch_id)
+    example = f" ({failures[0].message})" if failures else ""
+    return (
+        f"the batch has paused after {status.ended} of {status.lines} lines, because {status.paused}{example}. "
+        f"Repair the cause, and run 'countermand swarm resume {batch_id} --retry-failed'. To run only the remaining "
+        "lines, repeat this call with its idempotency_key"
+    )

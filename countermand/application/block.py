@@ -136,13 +136,14 @@ class TransactionBlock:
 
 
 def _conclude(finished: Finished, error: BaseException | None) -> None:
-    """Raise if the saga failed or rolled back. A cancellation, or an error before any step, propagates unchanged."""
+    """Raise if the saga failed or rolled back. The block's own error passes if nothing was undone for it."""
     if error is None and finished.report is None and finished.failure is not None:
         raise finished.failure
-    if (
-        finished.report
-        and finished.notice
-        and isinstance(error, Exception | None)
-        and not isinstance(error, SagaRolledBack)
-    ):
-        raise finished.note_on(SagaRolledBack(finished.report)) from error or finished.failure
+    if finished.report is None or not finished.notice or finished.has_only_flaw:
+        return
+    if not isinstance(error, Exception | None) or isinstance(error, SagaRolledBack):
+        return
+    if error is not None and finished.report.state is SagaState.KEPT:
+        finished.note_on(error)
+        return
+    raise finished.note_on(SagaRolledBack(finished.report)) from error or finished.failure

@@ -4,7 +4,6 @@
 # graph would otherwise take twice as long to start.
 
 import asyncio
-import os
 import uuid
 from collections.abc import Collection, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -19,6 +18,7 @@ from temporalio.client import Client
 from temporalio.worker import Interceptor
 
 from countermand._env_file import load_env_file
+from countermand.agents.calls.approvals import ApprovalForm
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.agents.calls.engine import ToolActivities
 from countermand.agents.calls.langgraph_internals import Graph
@@ -27,7 +27,6 @@ from countermand.agents.calls.repeats import report_of_run
 from countermand.agents.calls.transaction import (
     Check,
     OnFork,
-    OnRefusal,
     OnUndeclared,
     PrincipalSource,
     Transaction,
@@ -36,10 +35,12 @@ from countermand.agents.calls.transaction import (
 from countermand.agents.graphs.threads import Thread
 from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap
 from countermand.agents.packs import Pack
+from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
 from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, default_name, task_queue_of
+from countermand.saga.driven.messages import Rollback
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
@@ -63,8 +64,8 @@ _engines = Engines()
 class Countermand:
     """Runs the calls of declared tools as sagas, on embedded servers or on the cluster in the settings.
 
-    Creating it starts nothing. Its first transaction connects and starts a worker in a background thread, which stops
-    when the process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
+    It connects, and starts a worker in a background thread, when a run first needs a saga. The worker stops when the
+    process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
     Objects with the same name, settings and tools share that worker.
     Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
@@ -110,6 +111,7 @@ class Countermand:
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self.role = Role(metrics=metrics)
+        self.graph_loop: GraphLoop | None = None
         self._engine: ApplicationEngine | None = None
 
     @cached_property
@@ -142,8 +144,10 @@ class Countermand:
         *,
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
-        on_refusal: OnRefusal | None = None,
+        rollback: Rollback = "on_refusal",
         on_rollback: OnRollback = "raise",
+        approvals: ApprovalForm = "structured",
+        progress: bool = False,
         keep_open: timedelta | None = None,
         reads: Collection[str] = (),
         undeclared: OnUndeclared = "report",
@@ -163,11 +167,18 @@ class Countermand:
 
         Args:
             graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
+                A test's mock of a graph is returned as it is.
             principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``.
             policy: Limits and approvals; by default those that the tools declare.
-            on_refusal: What to do if the run ends with a refused call: ``rollback`` (default) or ``continue``.
+            rollback: What undoes a run. ``on_refusal``: a refusal that no later call has replaced, unfinished work, an
+                error or a cancellation. ``on_error``: only an error or a cancellation that ends the run.
+                ``on_request``: none of these. ``abort_transaction``, a failed ``check`` and a revocation always do. A
+                run that has failed and is not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
                 state's ``messages`` end with a notice of what was undone.
+            approvals: How an interrupt asks for an approval: in the format of LangChain's human-in-the-loop middleware
+                (``structured``), or as a sentence that takes "yes" or "no" as its answer (``text``).
+            progress: Write an event to the ``custom`` stream for each step and undo, and for the report.
             keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
             undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
@@ -197,16 +208,18 @@ class Countermand:
             assert sagas.report(state).state == "committed"
         """
         options = TransactionOptions(
-            principal,
-            policy,
-            on_refusal,
-            keep_open,
-            reads,
-            undeclared,
-            on_fork,
-            check,
-            None if budgets == ModelBudgets() else budgets,
-            may_end_early,
+            principal=principal,
+            policy=policy,
+            rollback=rollback,
+            approvals=approvals,
+            progress=progress,
+            keep_open=keep_open,
+            reads=reads,
+            undeclared=undeclared,
+            on_fork=on_fork,
+            check=check,
+            budgets=None if budgets == ModelBudgets() else budgets,
+            may_end_early=may_end_early,
         )
         return wrap(graph, Wrapping(self, self._begin, options, on_rollback, lambda: self._running_engine().entrance))
 
@@ -253,7 +266,7 @@ class Countermand:
         *,
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
-        on_refusal: OnRefusal | None = None,
+        rollback: Rollback = "on_refusal",
         keep_open: timedelta | None = None,
         idempotency_key: str | None = None,
         dry_run: bool = False,
@@ -265,7 +278,7 @@ class Countermand:
         Args:
             principal: On whose behalf it runs, or a function that reads this from LangGraph's ``Runtime``.
             policy: Its limits and approvals; by default those that the tools declare.
-            on_refusal: If a refused effect was not tried again with success: ``rollback`` (default) or ``continue``.
+            rollback: What undoes the block, as in ``wrap``.
             keep_open: Instead of committing, wait this long for the next message of the graph's thread, then roll back.
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
             idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
@@ -286,7 +299,9 @@ class Countermand:
                 book_flight("Bergen")
             assert saga.report.state == "committed"
         """
-        options = TransactionOptions(principal, policy, on_refusal, keep_open, dry_run=dry_run)
+        options = TransactionOptions(
+            principal=principal, policy=policy, rollback=rollback, keep_open=keep_open, dry_run=dry_run
+        )
         return TransactionBlock(self._begin, options, idempotency_key)
 
     def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
@@ -310,12 +325,14 @@ class Countermand:
             turn = sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
             assert turn.ending == "committed"
         """
+        from countermand.agents.serving.host import HostedGraph
         from countermand.agents.serving.state import servable
 
         chat_graph = servable(graph, self._begin)
         served = self.describe(graph, name=name, policy=policy)
         engine = self._running_engine()
-        engine.submit(engine.serve_graph(name, chat_graph, self._begin, self.settings.drain_seconds)).result()
+        hosted = HostedGraph(chat_graph, self._begin, self.graph_loop)
+        engine.submit(engine.serve_graph(name, hosted, self.settings.drain_seconds)).result()
         return served
 
     def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
@@ -414,6 +431,7 @@ class Countermand:
         graph: ServedGraph | None = None,
         model: str | None = None,
         concurrency: int = 32,
+        stop_after_failures: int | None = None,
         principal: Principal = ANONYMOUS,
     ) -> "list[LineReport]":
         """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
@@ -424,10 +442,12 @@ class Countermand:
             graph: As in ``chat``.
             model: As in ``chat``.
             concurrency: How many sagas run at once.
+            stop_after_failures: Pause after this many failed lines. By default the batch pauses when as many lines in
+                a row as run at once, and at least five, have failed for one reason.
             principal: On whose behalf they run.
 
         Raises:
-            CountermandError: A line is invalid, so that none was run; or the batch was cancelled.
+            CountermandError: A line is invalid, so that none was run; or the batch was cancelled, or has paused.
             IdempotencyError: The principal has used the key for other lines.
 
         Example::
@@ -438,7 +458,7 @@ class Countermand:
         """
         from countermand.agents.swarm.client import batch_of_request
         from countermand.agents.swarm.lines import split_into_pages
-        from countermand.agents.swarm.state import SwarmState
+        from countermand.agents.swarm.state import StopAfter, SwarmState
         from countermand.application.batches import read_lines, run_to_end
         from countermand.runtime.client import options_of
 
@@ -456,6 +476,7 @@ class Countermand:
             principal=principal,
             options=options_of(self.settings),
             concurrency=concurrency,
+            stop_after=None if stop_after_failures is None else StopAfter(lines=stop_after_failures),
         )
         return await run_to_end(client, checked, state, self.task_queue)
 
@@ -574,11 +595,6 @@ class Countermand:
         if (engine := self._engine) is not None:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
-            if "PYTEST_VERSION" in os.environ and not self.settings.test_server:
-                raise CountermandError(
-                    "a test must not use your application's servers: request the fixture 'sagas', or use "
-                    "'with countermand.testing.isolated(your_countermand):'"
-                )
             key = (self.task_queue, self.settings, self.role)
             parts = (*self._given, *self.activities.known.added.values(), *self.interceptors)
             given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])

@@ -11,7 +11,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 from temporalio.client import Client
@@ -22,8 +22,7 @@ from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
 from countermand.agents.calls.engine import Engine, ToolActivities
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.transaction import Begin, logger
+from countermand.agents.calls.transaction import logger
 from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
 from countermand.saga.execution.evidence import read_environment
@@ -34,6 +33,9 @@ from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
+
+if TYPE_CHECKING:
+    from countermand.agents.serving.host import HostedGraph
 
 T = TypeVar("T")
 
@@ -65,6 +67,8 @@ class Role:
 
 class ApplicationEngine(Engine):
     """Runs an application's workers on a background event loop, so leases and undos continue while its code blocks.
+
+    It connects only when ``client`` is first awaited, so a run without a saga needs no server.
 
     ``own_queue``, the task queue for this process's calls, is unversioned: Temporal limits the queues per version, and
     sagas of any build must reach it. ``environment`` is empty if the application has an explicit name.
@@ -119,7 +123,7 @@ class ApplicationEngine(Engine):
         self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
         self._read_options = partial(options_of, settings)
         self._interceptors, self._is_named, self._role = interceptors, is_named, role
-        self._graphs: dict[str, tuple[Graph, Begin]] = {}
+        self._graphs: dict[str, HostedGraph] = {}
         self._pid = os.getpid()
         self._stop = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -128,8 +132,6 @@ class ApplicationEngine(Engine):
         self._thread.start()
         # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
         vars(threading)["_register_atexit"](self.close)
-        # Connect early, while the model responds, and resume the rollbacks that an earlier process has left.
-        self.submit(self.client())
 
     @property
     @override
@@ -138,8 +140,8 @@ class ApplicationEngine(Engine):
         return self._pid == os.getpid() and not self._stop.is_set()
 
     def check_not_forked(self) -> None:
-        """Raise ``ForkedAfterConnect`` in a forked process."""
-        if self._pid != os.getpid():
+        """Raise ``ForkedAfterConnect`` in a process that was forked after the engine had connected."""
+        if self._pid != os.getpid() and self._serving is not None:
             raise ForkedAfterConnect
 
     @override
@@ -162,10 +164,10 @@ class ApplicationEngine(Engine):
             self._serving = asyncio.create_task(self._serve())
         return await asyncio.shield(self._client)
 
-    async def serve_graph(self, name: str, graph: Graph, begin: Begin, drain_seconds: float) -> None:
+    async def serve_graph(self, name: str, graph: "HostedGraph", drain_seconds: float) -> None:
         """Run a graph for turns until the engine stops, in place of any earlier one of that name."""
         client = await self.client()
-        self._graphs[name] = (graph, begin)
+        self._graphs[name] = graph
         self.drain_seconds = drain_seconds
         self._start_graphs(client)
 
@@ -246,8 +248,8 @@ class ApplicationEngine(Engine):
         from countermand.runtime.worker import graph_worker, plugin_of  # noqa: PLC0415 - see __init__
 
         drain = timedelta(seconds=self.drain_seconds)
-        for name, (graph, begin) in self._graphs.items():
-            plugin_of(client).graphs.add(name, graph, begin)
+        for name, graph in self._graphs.items():
+            plugin_of(client).graphs.add(name, graph)
             queue = queue_of_runs(self.task_queue, name)
             if queue not in self.before_exit:
                 worker = graph_worker(client, queue, deployment=self.deployment, drain=drain)

@@ -1,25 +1,36 @@
 """Finds the ``Countermand`` or the graph that a command names, directly or in ``langgraph.json``."""
 
+import asyncio
 import inspect
 import os
 import sys
+from collections.abc import Callable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, cast
 
 from langgraph.graph import StateGraph
+from langgraph.pregel import Pregel
 from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.calls.known_tools import tools_in
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.agents.packs import import_named
+from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.names import module_at, name_after, task_queue_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import has_lifespan
+from countermand.saga.model.wording import as_one_line
 
 _PROJECT = Path("langgraph.json")
+
+_CLOSE_WITHIN = 10.0
+"""Seconds that an exit waits for a factory's context manager."""
 
 
 class _Entry(BaseModel):
@@ -34,15 +45,16 @@ class _Project(BaseModel):
     env: str | dict[str, str] | None = None
 
 
-def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
+def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, ChatGraph | None, str]:
     """Import what a command names. Return the application, its graph (None if a ``Countermand`` is named) and a name.
 
     Args:
         chosen: ``module:attribute``, ``file.py:attribute``, a name in ``./langgraph.json``, or the path of such a file
-            with one graph. The attribute may be a function without arguments that builds the graph.
+            with one graph. The attribute is a graph, or a factory as in ``_build``.
+        resources: Gets what a factory has opened.
 
     Raises:
-        CountermandError: It is not found.
+        CountermandError: It is not found, or its factory fails.
     """
     if ":" in chosen:
         _prepare_current_folder()
@@ -53,17 +65,91 @@ def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
     if isinstance(graph, Countermand):
         return graph, None, name
     named: object = graph
-    if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
-        graph = graph()
+    is_built = not isinstance(named, Pregel | StateGraph)
+    if is_built:
+        graph = _build(named, f"{module}:{attribute}", resources)
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
     if not hasattr(graph, "get_subgraphs"):
-        raise CountermandError(f"{module}:{attribute} is not a graph, or a function without arguments that returns one")
+        raise CountermandError(f"{module}:{attribute} is neither a graph, nor a function that returns or yields one")
     sagas = _application_of(graph, module)
+    if is_built:
+        sagas.graph_loop = _loop_of_factories()
     if graph is not named:
-        # No module holds this graph, but it is built without arguments, so its tools belong to no request.
+        # No module holds this graph, but it is built for no request, so its tools belong to no user.
         new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
         sagas.add(*(tool for tool in new if not has_lifespan(tool)))
     return sagas, graph, name
+
+
+@cache
+def _loop_of_factories() -> GraphLoop:
+    """The event loop on which graphs are built, and then run. An MCP session or a pool works only on its own loop."""
+    return GraphLoop()
+
+
+def _build(factory: object, name: str, resources: ExitStack) -> object:
+    """Build a graph once, from any kind of factory that ``langgraph.json`` may name.
+
+    It is a function, sync or async, that may take a config and a runtime, both without a run's values. It returns the
+    graph, or a context manager that yields the graph and stays open as long as the ``resources``.
+    """
+    built = Future[object]()
+    closing = Future[None]()
+
+    async def hold() -> None:
+        # One task enters and leaves the context manager, as anyio requires.
+        async with AsyncExitStack() as stack:
+            built.set_result(await _open(factory, stack))
+            await asyncio.wrap_future(closing)
+
+    def close() -> None:
+        closing.set_result(None)
+        with suppress(TimeoutError):
+            holding.result(_CLOSE_WITHIN)
+
+    holding = _loop_of_factories().submit(hold())
+    wait((built, holding), return_when=FIRST_COMPLETED)
+    if not built.done() and (error := holding.exception()):
+        raise CountermandError(f"{name} has raised {type(error).__name__}: {as_one_line(error)}") from error
+    resources.callback(close)
+    return built.result()
+
+
+async def _open(factory: object, stack: AsyncExitStack) -> object:
+    made: Any = factory
+    if callable(factory) and not isinstance(factory, AbstractContextManager | AbstractAsyncContextManager):
+        # In a thread, since a sync factory may call ``asyncio.run``.
+        made = await asyncio.to_thread(factory, **_arguments_for(factory))
+    if inspect.isawaitable(made):
+        made = await made
+    if isinstance(made, AbstractAsyncContextManager):
+        return await stack.enter_async_context(cast("AbstractAsyncContextManager[object]", made))
+    if isinstance(made, AbstractContextManager):
+        return stack.enter_context(cast("AbstractContextManager[object]", made))
+    return made
+
+
+def _arguments_for(factory: Callable[..., object]) -> dict[str, object]:
+    arguments: dict[str, object] = {}
+    for name, parameter in inspect.signature(factory).parameters.items():
+        if parameter.kind in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}:
+            continue
+        if "ServerRuntime" in str(parameter.annotation) or name == "runtime":
+            arguments[name] = _ServerRuntime()
+        elif parameter.default is parameter.empty or name == "config":
+            arguments[name] = {"configurable": {}}
+    return arguments
+
+
+class _ServerRuntime:
+    """What a factory reads of LangGraph's ``ServerRuntime``: it is called to execute runs, and for no user."""
+
+    access_context = "threads.create_run"
+    user = context = store = None
+
+    @property
+    def execution_runtime(self) -> "_ServerRuntime":
+        return self
 
 
 def _application_of(graph: object, module: str) -> Countermand:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, groupby
@@ -63,7 +63,8 @@ class CheckReport(Frozen):
 
     Attributes:
         trials: The runs, in order.
-        undeclared: The tools that ran outside the saga, and are not listed as reads.
+        undeclared: The tools that ran outside the saga, and are not listed as reads. One is a gap only if the state
+            shows its effect.
     """
 
     trials: tuple[Trial, ...]
@@ -72,7 +73,7 @@ class CheckReport(Frozen):
     @property
     def passed(self) -> bool:
         """Whether no gap was found."""
-        return not (self.undeclared or any(trial.fix for trial in self.trials))
+        return not any(trial.fix for trial in self.trials)
 
     @override
     def __str__(self) -> str:
@@ -87,8 +88,8 @@ class CheckReport(Frozen):
         lines += ["", *(f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1))]
         if self.undeclared:
             names = ", ".join(self.undeclared)
-            lines.append(f"Undeclared tools ran: {names}. Declare each, or list it in wrap(reads=[...]).")
-        gaps = len(fixes) + len(self.undeclared)
+            lines.append(f"Note: these tools are not declared, so no rollback undoes what they may change: {names}.")
+        gaps = len(fixes)
         return "\n".join([*lines, f"{counted(gaps, 'gap') if gaps else 'No gap'} in {counted(len(rows) - 1, 'run')}."])
 
 
@@ -136,13 +137,15 @@ async def acheck(
     """
     if not messages or isinstance(subject, Countermand) != all(map(callable, messages)):
         raise TypeError("pass a graph and its messages, or a Countermand and functions that use it")
-    if isinstance(subject, Countermand):
-        sagas, graph = subject, None
-    else:
-        sagas, graph = application_of(subject, served=isinstance(subject, str) and isinstance(messages[0], str))
-    checker = _Checker(sagas, graph, messages, context, state, stage)
     trials: list[Trial] = []
-    with checker.answers.answering():
+    with ExitStack() as resources:
+        if isinstance(subject, Countermand):
+            sagas, graph = subject, None
+        else:
+            is_chat = isinstance(subject, str) and isinstance(messages[0], str)
+            sagas, graph = application_of(subject, resources, served=is_chat)
+        checker = _Checker(sagas, graph, messages, context, state, stage)
+        resources.enter_context(checker.answers.answering())
         async for trial in checker.trials(faults):
             trials.append(trial)
             progress(trial)

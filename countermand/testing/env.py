@@ -15,6 +15,7 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.packs import pack_of
+from countermand.agents.serving.host import HostedGraph
 from countermand.agents.serving.state import describe_graph
 from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.served import ServedGraph
@@ -89,7 +90,7 @@ class SagaEnv:
             served = describe_graph(pack.load_graph(), pack.graph_name or "", _LEASE, pack)
         else:
             served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, pack)
-            plugin_of(self.client).graphs.add(served.name, graph)
+            plugin_of(self.client).graphs.add(served.name, HostedGraph(graph))
         # A test has too few runs to take all the slots of its one worker.
         return served.model_copy(update={"run_queue": self.task_queue})
 

@@ -8,20 +8,8 @@ from tempfile import TemporaryDirectory
 
 from countermand.application.client import Countermand
 from countermand.saga.audit.keys import KEY_FILE, KEY_VARIABLE, create_development_key
-from countermand.settings import PREFIX, Settings
+from countermand.settings import OF_BEHAVIOUR, PREFIX, TEST_FOLDER, Settings
 from countermand.testing.servers import new_namespace
-
-_KEPT = {
-    "task_queue",
-    "max_activity_retries",
-    "heal_hours",
-    "admission_seconds",
-    "provider_rates",
-    "model",
-    "model_prices",
-    "sandbox",
-}
-"""The settings that ``isolated`` keeps: they control how sagas behave. Others may name a server, database or person."""
 
 
 @contextmanager
@@ -51,10 +39,12 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         create_development_key(folder)
         # The file tools and the audit log read these from the environment, not from the settings.
         stack.enter_context(_variable(f"{PREFIX}STATE_FOLDER", str(folder)))
+        if os.environ.get(TEST_FOLDER):
+            stack.enter_context(_variable(TEST_FOLDER, str(folder)))
         stack.enter_context(_variable(KEY_VARIABLE, (folder / KEY_FILE).read_text("utf-8")))
         # Unlike the constructor, this reads no variables, which may name production's servers.
         sagas.settings = Settings.model_construct(
-            **own.model_dump(include=_KEPT),
+            **own.model_dump(include={*OF_BEHAVIOUR}),
             temporal_host=host,
             test_server=True,
             namespace=namespace,

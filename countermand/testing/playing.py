@@ -11,6 +11,7 @@ import uuid
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 
@@ -20,6 +21,7 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.outputs import ChatGeneration, Generation
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, StateSnapshot
 from pydantic import JsonValue
 from temporalio import activity
@@ -29,6 +31,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
+from countermand.agents.calls.approvals import is_approval
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.recorder import ModelCall, RecordedError, Recorder, RunInput, kept_answer, new_messages
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
@@ -90,6 +93,9 @@ class RecordedAnswers(BaseCache):
             for model in instances_of(BaseChatModel):
                 stack.enter_context(replacing(model, "disable_streaming", value=True))
                 stack.enter_context(replacing(model, "cache", None))
+                if getattr(model, "streaming", False):
+                    # OpenAI's client would still ask for a stream, and not read it.
+                    stack.enter_context(replacing(model, "streaming", value=False))
             yield
 
     def stop(self) -> None:
@@ -177,23 +183,29 @@ def _instance_of(recorded: RecordedError) -> Exception:
         return type(name, (Exception,), members)(recorded.message)
 
 
-def application_of(graph: Graph | str, *, served: bool) -> tuple[Countermand, Graph]:
+def application_of(graph: Graph | str, resources: ExitStack, *, served: bool) -> tuple[Countermand, Graph]:
     """Return a graph's ``Countermand`` and the wrapped graph. ``graph`` may be a name, as ``--graph`` takes it.
 
-    A ``served`` graph is adapted to take chat messages, and is wrapped if necessary. Raises ``CountermandError``.
+    ``resources`` gets what its factory opens. See also ``ready_to_play``. Raises ``CountermandError``.
     """
     sagas = None
     if isinstance(graph, str):
-        sagas, loaded, name = load_application(graph)
+        sagas, loaded, name = load_application(graph, resources)
         if loaded is None:
             raise CountermandError(f"{name} is a Countermand: name a graph, as in app:agent")
         graph = loaded
-    if served and not wrapping_of(graph):
+    graph = ready_to_play(graph, sagas, served=served)
+    return cast("Countermand", cast("Wrapping", wrapping_of(graph)).application), graph
+
+
+def ready_to_play(graph: Graph, sagas: Countermand | None, *, served: bool) -> Graph:
+    """Wrap a graph that a command has loaded for ``sagas``, and adapt a ``served`` one to take chat messages."""
+    if not wrapping_of(graph) and (sagas or served):
         graph = (sagas or Countermand(name="test")).wrap(graph)
     if (wrapping := wrapping_of(graph)) is None:
         raise CountermandError("the graph is not wrapped, so its declared tools can't run: use sagas.wrap(graph)")
     graph = as_chat_graph(graph) if served else graph
-    return cast("Countermand", wrapping.application), graph if wrapping_of(graph) else wrap(graph, wrapping)
+    return graph if wrapping_of(graph) else wrap(graph, wrapping)
 
 
 def instances_of(kind: type[T]) -> list[T]:
@@ -231,10 +243,20 @@ class Conversation:
 
     async def play(self, inputs: Sequence[RunInput]) -> None:
         """Run the graph with each input, and answer its interrupts. Raises what a run raises."""
-        own, left = cast("Wrapping", wrapping_of(self.graph)), deque(inputs)
+        loop = cast("Countermand", cast("Wrapping", wrapping_of(self.graph)).application).graph_loop
+        if loop is None:
+            await self._play(inputs)
+        else:
+            (await loop.run(self._play(inputs), copy_context())).result()
+
+    async def _play(self, inputs: Sequence[RunInput]) -> None:
+        own = cast("Wrapping", wrapping_of(self.graph))
+        left = deque(inputs)
         options = replace(own.options, principal=self.principal or own.options.principal)
         wrapping = replace(own, options=options, on_rollback="raise", begin=self._begin)
-        graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None})
+        # LangGraph's server supplies a store to a graph that has none.
+        store = InMemoryStore() if self.graph.store is None else self.graph.store
+        graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None, "store": store})
         config: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex, **inputs[0].configurable}}
         decided: list[object] = []
         while given := self._next_input(await graph.aget_state(config), left, decided):
@@ -249,7 +271,11 @@ class Conversation:
     def _next_input(self, thread: StateSnapshot, left: deque[RunInput], decided: list[object]) -> list[object]:
         """Return the graph's next input in a list of one, or an empty list if the conversation is over."""
         questions = {question.id: question.value for question in thread.interrupts}
-        approvals = {id_: asked for id_, asked in questions.items() if "action_requests" in _keys(asked)}
+        approvals = {
+            asked.id: asked.value
+            for asked in thread.interrupts
+            if is_approval(asked) or "action_requests" in _keys(asked.value)
+        }
         if questions and left and left[0].resume and (left[0].state is None or not approvals):
             return [Command(resume=dict(zip(questions, left.popleft().resume, strict=False)))]
         if approvals:
@@ -263,6 +289,8 @@ class Conversation:
         return [left.popleft().state] if left else []
 
     def _decisions(self, asked: Any) -> object:  # noqa: ANN401 - an interrupt's value
+        if isinstance(asked, str):
+            return "yes"
         verdicts = (self.approves(action["name"], action["args"]) for action in asked["action_requests"])
         return {"decisions": [{"type": "approve" if verdict else "reject"} for verdict in verdicts]}
 

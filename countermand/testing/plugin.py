@@ -1,12 +1,15 @@
 """pytest fixtures: real servers for tests of agents, tools and sagas.
 
-pytest loads this module for every project in the environment. So nothing is imported, started or changed until a test
-requests a fixture.
+pytest loads this module for every project in the environment. So it only sets one variable, and nothing is imported or
+started until a test needs it.
 """
 
 # ruff: noqa: PLC0415 - see above
 
+import atexit
 import os
+import shutil
+import tempfile
 import uuid
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
@@ -21,6 +24,17 @@ if TYPE_CHECKING:
     from countermand.application.client import Countermand
     from countermand.saga.model.toolset import Toolset
     from countermand.testing.env import SagaEnv
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests() -> None:
+    """Keep tests from the application's own servers, before a ``conftest.py`` can import that application.
+
+    A test that runs a declared effect without the fixture ``sagas`` gets embedded servers in a temporary folder.
+    """
+    folder = Path(tempfile.gettempdir(), f"countermand-{uuid.uuid4().hex[:12]}")
+    os.environ["COUNTERMAND_TEST_FOLDER"] = str(folder)
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

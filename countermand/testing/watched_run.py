@@ -13,7 +13,7 @@ from temporalio.client import Client, WorkflowFailureError
 from countermand.application.client import Countermand
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, Residual, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_state
 from countermand.saga.recovery.undo_saga import NotRevocable
@@ -54,7 +54,7 @@ class WatchedRun:
         """Revoke those of the sagas that have committed, the last one first."""
         self.injector.keep_tools()
         for saga_id in reversed(saga_ids):
-            if self.reports[saga_id].state is SagaState.COMMITTED:
+            if self.reports[saga_id].state in LASTING:
                 with suppress(NotRevocable):  # It has only irreversible steps.
                     report = await self.sagas.arevoke(saga_id, by="test", reason="the test's run has ended")
                     self.reports[saga_id] = await self._final_report(report)

@@ -197,6 +197,7 @@ class CloseEntry(EntryBase):
     kind: Literal["close"] = "close"
     state: Literal[
         SagaState.COMMITTED,
+        SagaState.KEPT,
         SagaState.COMPENSATING,
         SagaState.COMPENSATED,
         SagaState.PARTLY_COMPENSATED,

@@ -3,9 +3,9 @@
 from dataclasses import fields
 from datetime import timedelta
 from operator import not_
-from typing import Annotated, Any, NoReturn, cast
+from typing import Annotated, Any, Literal, NoReturn, cast
 
-from pydantic import Field, RootModel, TypeAdapter, field_serializer
+from pydantic import BaseModel, Field, RootModel, TypeAdapter, field_serializer
 from typing_extensions import override
 
 from countermand.saga.audit.entries import Salted
@@ -33,6 +33,15 @@ UNDECLARED = "undeclared"
 
 RISK = "risk"
 """The key of another note that the saga reads: why no other client could continue from the checkpoint."""
+
+DECISION = "decision"
+"""The key of a third one: how the agent, or a check, wants the saga to end."""
+
+CONTINUES_KEPT = "continues_kept"
+"""The key of a fourth: whether the client's run was stopped before, and an earlier saga has kept its calls."""
+
+Rollback = Literal["on_refusal", "on_error", "on_request"]
+"""What rolls a run back; see ``Countermand.wrap``."""
 
 ClientNumber = Annotated[int, Field(exclude_if=not_)]
 
@@ -96,6 +105,7 @@ class OpenTransaction(Frozen):
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
         carried: If this saga finishes the run of one that stopped after its pivot, that saga's calls and expenses.
+        rollback: What undoes its finished calls.
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
@@ -108,6 +118,7 @@ class OpenTransaction(Frozen):
     earlier: SessionState = SessionState()
     carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.calls)
     options: SagaOptions = SagaOptions()
+    rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0
 
@@ -171,6 +182,19 @@ class Notes(Frozen):
     changes: JsonObject = Field(default={})
 
 
+class Wish(BaseModel):
+    """How a model, or a check, wants an open saga to end. An interrupt or a crash may come before that end."""
+
+    commit: bool = False
+    abort_reason: str = ""
+    failed_check: str = ""
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether it asks for the saga to be undone."""
+        return bool(self.abort_reason or self.failed_check)
+
+
 class CallDetails(Frozen):
     """The ``details`` of a call.
 
@@ -226,7 +250,10 @@ class CallRequest(WithDecisions):
 
 
 class EndRequest(WithDecisions):
-    """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``."""
+    """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``.
+
+    A ``commit`` with a ``reason`` is that of a run with a flaw, whose saga ends as ``kept``.
+    """
 
     commit: bool
     reason: str = ""

@@ -10,6 +10,8 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.driven.messages import (
+    CONTINUES_KEPT,
+    DECISION,
     UNDECLARED,
     AnyObject,
     CallDetails,
@@ -23,6 +25,7 @@ from countermand.saga.driven.messages import (
     Pause,
     Progress,
     Reply,
+    Wish,
     WithDecisions,
 )
 from countermand.saga.driven.model_log import ModelLog
@@ -33,7 +36,7 @@ from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, can_go_forward
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import as_time
@@ -60,6 +63,8 @@ class _Unanswered:
 class ApplicationSaga:
     """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone.
 
+    With ``rollback="on_request"``, the finished calls then stay instead, and the saga ends as ``kept``.
+
     A call that needs an approval is answered at once, and becomes a step when it is sent again after the decision. A
     step that waited here would hold up its siblings, and could start when no process is there to make the call. A call
     that is pending is answered at once too, and gets its result when it is sent again.
@@ -68,7 +73,9 @@ class ApplicationSaga:
     @workflow.init
     def __init__(self, start: OpenTransaction) -> None:
         self._start = start
-        self._saga = Executor(start.options, principal=start.principal, session=start.session)
+        self._saga = Executor(
+            start.options, principal=start.principal, session=start.session, keeps_calls=self._keeps_calls
+        )
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
         self._guard.spending.carried = start.carried
         self._dry_run = DryRun() if start.dry_run else None
@@ -119,9 +126,17 @@ class ApplicationSaga:
                     reason = self._end.reason or "the client rolled it back"
                     raise SagaFailed(Cause(kind=self._end.kind, message=reason, advice=self._end.advice))
                 self._saga.note_answer(self._end.answer)
+                if self._end.reason:
+                    self._saga.note_flaw(Cause(kind=self._end.kind, message=self._end.reason, advice=self._end.advice))
         self._is_closed = True
         await uninterrupted(answering)
         return self._ended.result()
+
+    def _keeps_calls(self) -> bool:
+        if self._start.rollback != "on_request":
+            return False
+        # A policy with ``all_or_none`` is a request too, which was made in advance.
+        return not Wish.model_validate(self._notes.get(DECISION, {})).is_rollback and self._guard.is_complete()
 
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> Reply:
@@ -172,8 +187,7 @@ class ApplicationSaga:
         step = self._steps.get(request_id)
         is_its_own = step is not None and step.call.request == request_id and not step.orphaned
         if step is not None and is_its_own and step.task is not None and not step.irreversible:
-            # This way the executor undoes only this step, and not the whole saga.
-            step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
+            _fail_alone(step)
             step.withdrawn = True
             step.task.cancel()
 
@@ -239,11 +253,11 @@ class ApplicationSaga:
         """
 
         def is_decided() -> bool:
-            return self._is_closed or (self._end is not None and self._saga.state is SagaState.COMMITTED)
+            return self._is_closed or (self._end is not None and self._saga.state in LASTING)
 
         await workflow.wait_condition(lambda: is_decided() and not self._requests_running)
         await self._models.close()
-        answer = self._end.answer if self._end else {}
+        answer = self._end.answer if self._end and self._end.commit else {}
         report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
         report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
         carried = self._guard.spending.to_carry() if can_go_forward(report) else Carried()
@@ -337,6 +351,8 @@ class ApplicationSaga:
             self._notes |= notes.changes
             if isinstance(undeclared := notes.changes.get(UNDECLARED), list):
                 self._saga.note_undeclared(tuple(map(str, undeclared)))
+            if notes.changes.get(CONTINUES_KEPT):
+                self._saga.note_kept_part()
 
     def _learn(self, seen: SessionState) -> None:
         self._guard.seen = self._guard.seen.merged(seen)
@@ -482,6 +498,9 @@ class ApplicationSaga:
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
         step.lease, step.adoptable = self._start.lease, bool(self._client)
         step.waited_for_locks = details.waited_for_locks
+        if self._start.rollback != "on_refusal":
+            # The graph may handle a provider's outage.
+            _fail_alone(step)
         return admitted
 
     def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
@@ -552,6 +571,11 @@ class ApplicationSaga:
         )
         self._shown[identity] = (approval_id, call)
         self._questions[identity] = (approval_id, call, asyncio.create_task(answer))
+
+
+def _fail_alone(step: Step) -> None:
+    """Have the executor undo only this step if it fails, and not the whole saga."""
+    step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
 
 
 def _outlives_sender(step: Step) -> bool:

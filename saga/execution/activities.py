@@ -1,6 +1,7 @@
 """A tool's forward call, undo, probe and price as Temporal activities."""
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
@@ -41,7 +42,7 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
 )
 from countermand.saga.model.ids import execution_of
-from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
@@ -229,7 +230,7 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
-        async with _attempt(attempts):
+        async with _logged_undo(step), _attempt(attempts):
             if step.is_last_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
@@ -238,6 +239,36 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
                 return UndoOutput(effective=False, pending=accepted.pending)
 
     return undo
+
+
+@asynccontextmanager
+async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
+    """Log a failed attempt at an undo in one line. It may be retried for hours, so only the first has a traceback."""
+    try:
+        yield
+    except Exception as error:
+        failure = error if isinstance(error, ApplicationError) else None
+        message = failure.message if failure else str(error)
+        kind = failure.type if failure else type(error).__name__
+        attempt = _this_attempt(step.call).attempt
+        is_expected = failure is not None and failure.category is _EXPECTED
+        logging.getLogger("countermand").warning(
+            "the undo of %s (saga %s, step %d) failed at attempt %d: %s",
+            step.tool,
+            step.call.saga_id,
+            step.call.step_no,
+            attempt,
+            masked_for_log(as_one_line(message if failure else f"{kind}: {message}")),
+            exc_info=attempt == 1 and not is_expected,
+        )
+        # The worker would log any other failure again, with its traceback.
+        raise ApplicationError(
+            message,
+            type=kind,
+            non_retryable=failure is not None and failure.non_retryable,
+            next_retry_delay=failure and failure.next_retry_delay,
+            category=_EXPECTED,
+        ) from None
 
 
 async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> UndoOutput:

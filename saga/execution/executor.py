@@ -23,12 +23,13 @@ from countermand.saga.execution.undo import (
     waiting_undos,
 )
 from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import RESIDUALS, StepKey, execution_of
 from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.locks import lock_names
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import why_not_served
 from countermand.saga.model.types import ANONYMOUS, Effect, JsonObject, Outcome, Principal, SagaOptions, StepContext
@@ -43,6 +44,7 @@ class Executor:
         session: The conversation that it belongs to, if any.
         recovered: The id and the steps of a saga whose own workflow is gone, to undo it from this workflow.
         finishes_after_pivot: Whether steps ignore a cancel after the pivot. Off for agents, which must stay stoppable.
+        keeps_calls: Says whether a failure now would leave the finished calls in effect, in place of a rollback.
     """
 
     def __init__(
@@ -53,7 +55,10 @@ class Executor:
         session: str | None = None,
         recovered: tuple[str, list[Step]] | None = None,
         finishes_after_pivot: bool = False,
+        keeps_calls: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._keeps_calls = keeps_calls
+        self._flaw: Cause | None = None
         self._finishes_after_pivot = finishes_after_pivot
         self.id, steps = recovered or (workflow.info().workflow_id, [])
         self.options = options or SagaOptions()
@@ -108,6 +113,14 @@ class Executor:
     def note_answer(self, answer: JsonObject) -> None:
         """Set the answer that the saga's record keeps for a repeated request."""
         self._ledger.answer = answer
+
+    def note_kept_part(self) -> None:
+        """Record that the saga continues a run whose earlier calls were kept. So it is never "without effects"."""
+        self._ledger.continues_kept = True
+
+    def note_flaw(self, cause: Cause) -> None:
+        """Record what went wrong in a run that has reached its end. Its commit then ends as ``kept``."""
+        self._flaw = cause.model_copy(update={"kept": True})
 
     def register(
         self,
@@ -256,18 +269,21 @@ class Executor:
             elif step.is_waiting:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
-        if self.state is not SagaState.COMMITTED:
+        if self.state not in LASTING:
             if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)) is not None:
                 self._ledger.fail(conflict)
             self.check_open()
             await send_queued(self._ledger, self._runner)
-            self._ledger.enter(SagaState.COMMITTED)
+            self._ledger.enter(SagaState.KEPT if self._flaw else SagaState.COMMITTED)
             await self._close()
         return self.report()
 
     async def rollback(self, cause: Cause) -> SagaReport:
-        """Stop all running steps and undo every effect in strict reverse order of start; no cancel interrupts it."""
-        return await self._undo_and_close(cause, roll_back)
+        """Stop all running steps and undo every effect in strict reverse order of start; no cancel interrupts it.
+
+        If the saga ``keeps_calls``, this undoes only those that have no known outcome.
+        """
+        return await self._undo_and_close(cause, keep_finished if self._keeps_calls() else roll_back)
 
     async def revoke(self, cause: Cause) -> SagaReport:
         """Undo a committed saga, given as ``recovered``, in reverse order; irreversible effects are its residuals."""
@@ -275,8 +291,10 @@ class Executor:
 
     def report(self) -> SagaReport:
         """Build a report of the saga's current state and steps."""
-        cause = self._ledger.failure if self._rollback is not None else None
-        undone = self.state not in {SagaState.OPEN, SagaState.COMMITTED}
+        cause = self._flaw if self.state is SagaState.KEPT else None
+        if self._rollback is not None:
+            cause = self._ledger.failure
+        undone = self.state is not SagaState.OPEN and self.state not in LASTING
         return SagaReport(
             id=self.id,
             state=self.state,
@@ -332,7 +350,7 @@ class Executor:
         await self._close()
 
     async def _close(self) -> None:
-        self._ledger.locks.release(step for step in self.steps if step.settled or self.state is SagaState.COMMITTED)
+        self._ledger.locks.release(step for step in self.steps if not step.is_residual or self.state in LASTING)
         for step in self.steps:
             self.journal.record_outcome(step)
         await self._ledger.close(self.report())
@@ -361,6 +379,35 @@ async def send_queued(ledger: Ledger, runner: StepRunner) -> None:
 
 async def roll_back(ledger: Ledger) -> None:
     """Undo a saga; past its pivot, where nothing may be undone, settle it as committed or as needing attention."""
+    orphans = await _find_outcomes(ledger)
+    await _undo_unless_pivoted(ledger, orphans)
+
+
+async def keep_finished(ledger: Ledger) -> None:
+    """End a saga whose finished calls stay in effect. Any other call is undone, or becomes a residual.
+
+    Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
+    ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
+    """
+    orphans = await _find_outcomes(ledger)
+    finished = [step for step in ledger.steps if step.is_finished]
+    has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)
+    if ledger.failure is None or not has_effects:
+        await _undo_unless_pivoted(ledger, orphans)
+        return
+    ledger.failure = ledger.failure.model_copy(update={"kept": True})
+    for step in finished:
+        step.stays = True
+    for step in ledger.steps:
+        if step.is_residual and step.irreversible and _awaits_probe(step, ledger):
+            step.compensation = Compensation.PENDING
+    await undo_steps_after(ledger, 0)
+    state = rollback_state(ledger.steps, revoked=False)
+    ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
+
+
+async def _find_outcomes(ledger: Ledger) -> list[Step]:
+    """Stop the running steps, and probe the irreversible ones. Returns the steps that a reset has left behind."""
     await _stop(ledger.steps)
     orphans = await orphaned_steps(ledger) if first_reached_after_reset("rollback") else []
     ledger.journal.record_recovered_steps(orphans)
@@ -370,6 +417,10 @@ async def roll_back(ledger: Ledger) -> None:
         if step.irreversible and step.outcome is Outcome.UNKNOWN and not (step.partly_done or step.watched_since):
             await ask_probe(step)
             step.wait = None
+    return orphans
+
+
+async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:
     in_effect = [step for step in ledger.steps if step.may_be_in_effect]
     if not ledger.pivoted:
         await undo_all_steps(ledger)
@@ -420,7 +471,7 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
     await _stop(later)
     for step in later:
         step.queued = False
-    in_effect = [step for step in reversed(later) if step.may_be_in_effect and not step.irreversible]
+    in_effect = [step for step in reversed(later) if step.may_be_in_effect and not (step.irreversible or step.stays)]
     for step in in_effect:
         step.compensation = Compensation.PENDING
     failing: list[Step] = []
@@ -440,11 +491,18 @@ async def hold_residuals(ledger: Ledger) -> None:
     """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
     steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
     workflow_id = f"{RESIDUALS}{ledger.saga_id}"
+    residuals = ResidualsInput(
+        saga_id=ledger.saga_id,
+        cause=ledger.failure,
+        steps=steps,
+        final_state=SagaState.KEPT if ledger.failure and ledger.failure.kept else SagaState.COMPENSATED,
+        options=ledger.options,
+    )
     while True:
         with suppress(WorkflowAlreadyStartedError):
             await workflow.start_child_workflow(
                 ResidualsWorkflow.run,
-                ResidualsInput(saga_id=ledger.saga_id, cause=ledger.failure, steps=steps, options=ledger.options),
+                residuals,
                 id=workflow_id,
                 parent_close_policy=workflow.ParentClosePolicy.ABANDON,
             )

@@ -57,6 +57,7 @@ class Ledger:
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = None
         self.failure: Cause | None = None
+        self.continues_kept = False
         self.undeclared: tuple[str, ...] = ()
         self.answer: JsonObject = {}
         self._entered: datetime | None = None

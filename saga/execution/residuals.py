@@ -140,7 +140,10 @@ class ResidualsWorkflow:
         self._steps = [Step.of(step, served_tools()) for step in start.steps]
         self._ledger = Ledger(start.saga_id, self._steps, start.options, self._steps[0].call.principal)
         self._revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
-        self._held = [step for step in self._steps if not step.settled and not (self._revoked and step.irreversible)]
+        if start.cause is not None and start.cause.kept:
+            for step in self._steps:
+                step.stays = step.is_finished
+        self._held = [step for step in self._steps if step.is_residual and not (self._revoked and step.irreversible)]
         self._given_up: set[Step] = set()
         self._accepted = False
         self._recorded_as_left: set[Step] = set()

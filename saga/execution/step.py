@@ -148,6 +148,7 @@ class Step:
         action: With ``once_per``, the name of its business action.
         claims: The step has tried to claim that action.
         repeated: The action was done before, so its call is never made: it has no effect, and is no pivot.
+        stays: It is done, and its saga keeps its finished calls: it is neither undone nor a residual.
         task: The task that runs the call; None before it is launched.
     """
 
@@ -186,6 +187,7 @@ class Step:
     action: str = ""
     claims: bool = False
     repeated: bool = False
+    stays: bool = False
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
     @classmethod
@@ -339,6 +341,24 @@ class Step:
         return not self.may_be_in_effect and not self.awaits_check
 
     @property
+    def is_finished(self) -> bool:
+        """True if the call is known to have had its effect, and no undo has begun."""
+        return self.may_be_in_effect and self.outcome is Outcome.DONE and self.compensation is Compensation.NONE
+
+    @property
+    def is_residual(self) -> bool:
+        """True if the step may have an effect that its saga's rollback should have removed."""
+        return not (self.settled or self.stays)
+
+    @property
+    def reported_outcome(self) -> Outcome | None:
+        """The outcome for a report. A refusal that was only presumed is certain once a precautionary undo has run."""
+        was_refused = self.failure is not None and self.failure.kind is CauseKind.REFUSED
+        if was_refused and self.settled and not (self.partly_done or self.verified):
+            return Outcome.REFUSED
+        return self.outcome
+
+    @property
     def verified(self) -> bool:
         """True if the step is settled, and its probe no longer finds the effect."""
         return self.evidence == "verified" and self.settled
@@ -422,7 +442,7 @@ class Step:
             key=self.call.step_key,
             agent=self.call.agent,
             tool=self.tool.name,
-            outcome=self.outcome,
+            outcome=self.reported_outcome,
             compensation=self.compensation,
             undo_no=self.undo_no,
             queued=self.queued and self.outcome is None,

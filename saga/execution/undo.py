@@ -234,7 +234,7 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
 def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
     """Return a ``Residual`` for each step whose effect is not known to be gone."""
     waiting = waiting_undos(steps)
-    return tuple(step.residual(waiting.get(step)) for step in steps if not step.settled)
+    return tuple(step.residual(waiting.get(step)) for step in steps if step.is_residual)
 
 
 def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
@@ -242,7 +242,7 @@ def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
 
     In a revoked saga, irreversible steps are expected to remain: they lead to ``PARTLY_COMPENSATED`` and need nobody.
     """
-    left = [step for step in steps if not step.settled]
+    left = [step for step in steps if step.is_residual]
     unwanted = [step for step in left if not (revoked and step.irreversible)]
     if unwanted:
         return SagaState.NEEDS_ATTENTION if any(step.needs_person for step in unwanted) else SagaState.COMPENSATING

@@ -19,7 +19,7 @@ from countermand.saga.history.requests import SAGA_STATE, if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import UNFINISHED, Cause, Residual, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, Residual, SagaState
 from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, StepContext
 
 APPLICATION_SAGA = "ApplicationSaga"
@@ -36,7 +36,7 @@ _CLOSES_WITHIN = 3.0
 _CACHED_SAGAS = 4
 """Sagas whose steps a process caches: a rollback reads the same saga once per step."""
 
-_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+_SETTLED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 _CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 
 
@@ -81,7 +81,7 @@ async def describe_workflow(
     """
     handle = client.get_workflow_handle(workflow_id, run_id=run_id)
     run = await if_found(handle.describe())
-    has_committed = run is not None and run.typed_search_attributes.get(SAGA_STATE) == SagaState.COMMITTED
+    has_committed = run is not None and run.typed_search_attributes.get(SAGA_STATE) in LASTING
     if not (run and has_committed and run.close_time is None and run.workflow_type == APPLICATION_SAGA):
         return run
     with suppress(TimeoutError, TemporalError):

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, Text
-from countermand.saga.model.wording import as_time
+from countermand.saga.model.wording import as_time, without_detail
 
 
 class Compensation(StrEnum):
@@ -35,6 +35,8 @@ class SagaState(StrEnum):
         OPEN: It is running or waiting, and can take further steps.
         COMPENSATING: Its rollback is under way, and continues after the caller has received this report.
         COMMITTED: It reached its end, and its effects remain.
+        KEPT: Its run failed or did not finish, and ``rollback=`` has let its finished calls stay. ``cause`` says how
+            the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
         PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
@@ -43,6 +45,7 @@ class SagaState(StrEnum):
     OPEN = "open"
     COMPENSATING = "compensating"
     COMMITTED = "committed"
+    KEPT = "kept"
     COMPENSATED = "compensated"
     PARTLY_COMPENSATED = "partly_compensated"
     NEEDS_ATTENTION = "needs_attention"
@@ -50,6 +53,9 @@ class SagaState(StrEnum):
 
 UNFINISHED = frozenset({SagaState.OPEN, SagaState.COMPENSATING})
 """The states of a saga that has not ended."""
+
+LASTING = frozenset({SagaState.COMMITTED, SagaState.KEPT})
+"""The states of a saga whose effects stay, unless it is revoked."""
 
 
 class CauseKind(StrEnum):
@@ -100,6 +106,7 @@ _PLAIN_CAUSES = {
     CauseKind.UNAVAILABLE: "a service was not available",
     CauseKind.UNKNOWN: "a step gave no clear answer",
     CauseKind.CHECK: "its result did not pass a check",
+    CauseKind.INVALID: "the request could not be carried out",
     CauseKind.MODEL: "the model call failed",
     CauseKind.ERROR: "an error occurred",
     CauseKind.BUG: "an internal error occurred",
@@ -108,7 +115,7 @@ _PLAIN_CAUSES = {
 
 
 class Cause(Frozen):
-    """Why a saga was rolled back.
+    """Why a saga did not commit.
 
     Attributes:
         kind: The category, for code to act on.
@@ -116,6 +123,7 @@ class Cause(Frozen):
         message: The explanation, for operators. It may quote an exception, in which secrets are masked.
         advice: For the developer, the declaration with which such a run would commit.
         undeclared: The tools that a graph had run outside its saga. No state says anything about their effects.
+        kept: Whether the saga's finished calls stay in effect all the same. Only calls without an answer are undone.
     """
 
     kind: CauseKind
@@ -123,6 +131,7 @@ class Cause(Frozen):
     message: Text
     advice: Text = Field(default="", exclude_if=lambda advice: not advice)
     undeclared: tuple[str, ...] = Field(default=(), exclude_if=lambda undeclared: not undeclared)
+    kept: bool = Field(default=False, exclude_if=lambda kept: not kept)
 
     @property
     def explanation(self) -> str:
@@ -138,7 +147,7 @@ class Cause(Frozen):
     def for_customer(self, saga_id: str) -> "Cause":
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
         plain = _PLAIN_CAUSES.get(self.kind)
-        message = f"{plain} (reference: {saga_id})" if plain else self.message
+        message = f"{plain} (reference: {saga_id})" if plain else without_detail(self.message)
         return self.model_copy(update={"message": message, "advice": ""})
 
 
@@ -168,6 +177,16 @@ class StepReport(Frozen):
     queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
     verified: bool = False
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the call has succeeded, and no undo has begun."""
+        return self.outcome is Outcome.DONE and self.compensation is Compensation.NONE
+
+    @property
+    def was_undone(self) -> bool:
+        """Whether an undo has removed its effect. The undo of a refused call is only a precaution."""
+        return self.compensation is Compensation.DONE and self.outcome is not Outcome.REFUSED
 
 
 class PendingStep(Frozen):
@@ -335,7 +354,7 @@ class SagaReport(Frozen):
     Attributes:
         id: The saga's id, as ``lookup``, ``revoke`` and the commands take it.
         state: Its state when the report was made.
-        cause: Why it was rolled back or stopped, if it was.
+        cause: Why it was rolled back, stopped or kept, if it was.
         cancelled: Whether the cause is a cancellation.
         steps: Its calls, in order.
         residuals: The effects that are not known to be gone after it was rolled back, stopped or revoked.
@@ -380,11 +399,17 @@ def was_revoked(report: SagaReport) -> bool:
     return report.cause is not None and report.cause.kind is CauseKind.REVOKED
 
 
+def keeps_calls(report: SagaReport) -> bool:
+    """Whether a saga that did not commit leaves its finished calls in effect. A call in doubt may be unresolved."""
+    return report.cause is not None and report.cause.kept
+
+
 def can_go_forward(report: SagaReport) -> bool:
     """Return True if a saga's run can resume: it stopped after its pivot, with no call in doubt and no undo begun."""
     return (
         report.state is SagaState.NEEDS_ATTENTION
         and report.cause is not None
+        and not report.cause.kept
         and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED}
         and all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
         and all(step.compensation is Compensation.NONE for step in report.steps)

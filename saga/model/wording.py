@@ -14,6 +14,21 @@ _MORE = re.compile(
     r"\(?(?:for further information visit|background on this error at:?)?\s*\bhttps?://\S+", re.IGNORECASE
 )
 
+_FOR_DEVELOPER = " (for the developer: "
+
+
+def for_developer(message: str, detail: str) -> str:
+    """Add to a message what only a developer should read, such as a declaration or the text of an exception.
+
+    A refusal reaches its report as plain text, through activities and histories. So the detail is part of that text.
+    """
+    return f"{message}{_FOR_DEVELOPER}{detail})"
+
+
+def without_detail(message: str) -> str:
+    """A message for a customer or a model: without what ``for_developer`` has added."""
+    return message.partition(_FOR_DEVELOPER)[0]
+
 
 def counted(number: int, noun: str) -> str:
     """A number of things, such as ``1 step`` or ``2 steps``."""

@@ -219,10 +219,14 @@ def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted
     return f"approval.{when}" if asks else None
 
 
+NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
+"""How ``describe_undo`` describes an irreversible tool."""
+
+
 def describe_undo(tool: AnyTool) -> str:
     """What undoing a call does: the first line of the compensation's docstring."""
     if tool.effect is Effect.IRREVERSIBLE:
-        return "nothing: it can't be undone, and all earlier steps become final"
+        return NO_UNDO
     if tool.undo is None:
         return "nothing: it only reads"
     return (tool.undo.__doc__ or tool.undo_name or "").strip().partition("\n")[0]

@@ -15,7 +15,7 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import dump_args, load
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, for_developer
 
 _SIMULATED = re.compile(r"\bplanned-\d+\b")
 _WRONG_FIELDS = {"missing", "extra_forbidden"}
@@ -129,11 +129,8 @@ def stored_arguments(args: BaseModel) -> JsonObject:
         # As above, for its serializers too.
         raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
     if changed := [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]:
-        raise PolicyRefused(
-            "schema",
-            f"{changed[0]} would reach the tool with another value, because {model.__name__} changes it when saved as "
-            "JSON and loaded again: check the field's validators and serializers",
-        )
+        detail = f"{model.__name__} changes it when saved as JSON and loaded: check its validators and serializers"
+        raise PolicyRefused("schema", for_developer(f"{changed[0]} would reach the tool with another value", detail))
     return stored
 
 

@@ -29,6 +29,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, Outcome
+from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.approvals import Approvals, approval_rule
 from countermand.saga.policy.calls import (
     Admitted,
@@ -242,6 +243,14 @@ class Guard:
         await self._day.release_unused()
         await self.saga.commit()
 
+    def is_complete(self) -> bool:
+        """Whether ``all_or_none`` allows the calls so far to become final."""
+        try:
+            self._check_complete()
+        except PolicyRefused:
+            return False
+        return True
+
     def remember(self, call: Call, result: JsonValue) -> None:
         """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
         tool, seen = call.tool, self.seen
@@ -308,14 +317,12 @@ class Guard:
         # A graph's process says which ids to check, whichever tools are registered with its worker.
         returning = () if call.tool.dynamic else self._tools.values()
         if foreign := foreign_id(call.tool, call.args, self.seen.owned, returning):
-            advice = "" if call.caller.agent else "; trusted code can set Policy(check_ownership=False)"
+            reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
             if call.tool.dynamic:
-                advice = "; if users may name it, declare Trust(owns=...) for it"
-            raise PolicyRefused(
-                "ownership",
-                f"{foreign} was not returned by a tool in this session: "
-                f"use an id that a tool returned here, exactly as it is{advice}",
-            )
+                reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
+            elif not call.caller.agent:
+                reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
+            raise PolicyRefused("ownership", reason)
 
     def _approval_rule(self, call: Call) -> str | None:
         tainted = self.seen.taints(call.tool, call.args, self.policy)
@@ -363,11 +370,8 @@ class Guard:
     async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> Consent:
         step, user = admitted.step, self.saga.principal.user
         if self.policy.four_eyes and user is None:
-            raise PolicyRefused(
-                "four_eyes",
-                "the policy needs an approver other than the user (four_eyes), but the user is unknown: pass a "
-                "principal",
-            )
+            reason = "the policy needs an approver other than the user, but the user is unknown"
+            raise PolicyRefused("four_eyes", for_developer(reason, "with four_eyes, pass a principal"))
         closed = await self.approvals.request(
             step,
             cost=admitted.call.price,

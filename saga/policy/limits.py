@@ -11,6 +11,7 @@ from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
 from countermand.saga.model.usage import Used
+from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.ownership import Passage, names_target, newest, untrusted_values
 
@@ -105,7 +106,8 @@ class Spending:
         """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
         tool = call.tool
         if tool.effect is not Effect.READ and tool.price is None and not tool.free and self.needs_price(call):
-            raise PolicyRefused("price", f'a limit applies, but {tool.name} has no cost: declare a Cost, or "free"')
+            reason = f"a limit applies, but {tool.name} has no cost"
+            raise PolicyRefused("price", for_developer(reason, 'declare a Cost, or "free"'))
         limited = self._limits.agents_of(tool.name)
         if limited and call.caller.agent not in limited:
             raise PolicyRefused("limit.agent", f"only these agents have a limit for {tool.name}: {', '.join(limited)}")

@@ -12,7 +12,7 @@ from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Money, in_major_units
-from countermand.saga.model.reports import Cause, Compensation, SagaState
+from countermand.saga.model.reports import LASTING, Cause, Compensation, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.model.values import kind_of
@@ -79,7 +79,7 @@ def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], t
         declared = {**tool.trust.argument_ids, **tool.trust.result_ids} if tool else {}
         named += [("id", id_) for id_ in _ids([step.args, step.result], {name for name in declared if declared[name]})]
     terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
-    if state in {SagaState.OPEN, SagaState.COMMITTED}:
+    if state in {SagaState.OPEN, *LASTING}:
         # Leave out the calls that were refused or undone.
         steps = [
             step for step in steps if step.outcome is not Outcome.REFUSED and step.compensation is Compensation.NONE

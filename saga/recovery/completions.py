@@ -31,7 +31,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.ids import COMPLETION, workflow_ids_of
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
-from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import served_tools
@@ -226,7 +226,7 @@ async def hold_late_result(late: LateResult) -> None:
     saga = await read_recorded_saga(client, saga_id)
     if saga is None:
         raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
-    if saga.state in UNFINISHED or (saga.running and saga.state is not SagaState.COMMITTED and not saga.residuals):
+    if saga.state in UNFINISHED or (saga.running and saga.state not in LASTING and not saga.residuals):
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
     for step in await all_steps(client, saga_id, late.call.execution):
         tool = served_tools().named(late.tool)
@@ -250,7 +250,11 @@ def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> 
     """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
         # The probes of a recovery, or of the residuals' workflow, are not part of the step.
-        given_up = step.outcome is Outcome.UNKNOWN and state in {SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
+        given_up = step.outcome is Outcome.UNKNOWN and state in {
+            SagaState.COMPENSATED,
+            SagaState.KEPT,
+            SagaState.NEEDS_ATTENTION,
+        }
         return given_up or step.probe is ProbeAnswer.NOT_LANDED
     if step.compensation is Compensation.DONE:
         return tool.repeatable

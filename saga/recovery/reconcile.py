@@ -14,7 +14,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import StepKey, parse_key
 from countermand.saga.model.options import EffectStatus, ListedEffect
-from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, SagaOptions, StepContext
@@ -170,7 +170,8 @@ def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
     undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
-    stays = saga.state is SagaState.COMMITTED or (saga.held and saga.state is SagaState.NEEDS_ATTENTION)
+    is_held = saga.held and saga.state is SagaState.NEEDS_ATTENTION
+    stays = saga.state in LASTING or saga.residuals is SagaState.KEPT or is_held
     return stays and step.outcome is Outcome.DONE and not undone
 
 
@@ -272,13 +273,13 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
 def residuals_of(saga_id: str, findings: Sequence[Finding], account: RecordedSaga | None) -> ResidualsInput:
     """The findings of one saga as residuals. Once they are resolved, a committed saga is committed again."""
     state = account.state if account else None
+    if state is None or state not in {*LASTING, SagaState.PARTLY_COMPENSATED}:
+        state = SagaState.COMPENSATED
     return ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
         steps=tuple(_reopened(finding, account) for finding in findings),
-        final_state=state
-        if state is SagaState.COMMITTED or state is SagaState.PARTLY_COMPENSATED
-        else SagaState.COMPENSATED,
+        final_state=state,
     )
 
 

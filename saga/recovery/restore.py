@@ -23,14 +23,14 @@ from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, execution_of, saga_id_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import Cause, CauseKind, SagaState
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, SagaOptions, StepContext
 from countermand.saga.recovery.janitor import LEFT_UNFINISHED
 from countermand.saga.recovery.recover import RecoveryAction, decide_recovery, read_snapshot
 from countermand.saga.recovery.sagas import workflows_of
 
 _RUNNING = WorkflowExecutionStatus.RUNNING
-_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+_SETTLED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
 _STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "Swarm")
 """The workflows that start sagas."""

@@ -36,7 +36,7 @@ from countermand.saga.model.reports import (
     SagaState,
     StepReport,
 )
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, Outcome
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
@@ -191,10 +191,16 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         report = await _recorded_report(client, saga_id, state)
     # No history shows that an undo is no longer retried.
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
-    steps = [
-        step.model_copy(update={"compensation": Compensation.FAILED}) if step.call.step_key in failed else step
-        for step in await all_steps(client, saga_id)
-    ]
+    # Nor that a presumed refusal was one.
+    refused = {step.key for step in report.steps if step.outcome is Outcome.REFUSED} if report else set[str]()
+    steps: list[RecordedStep] = []
+    for step in await all_steps(client, saga_id):
+        if step.call.step_key in failed:
+            steps.append(step.model_copy(update={"compensation": Compensation.FAILED}))
+        elif step.call.step_key in refused and not step.in_effect:
+            steps.append(step.model_copy(update={"outcome": Outcome.REFUSED}))
+        else:
+            steps.append(step)
     return SagaDetail(
         id=saga_id,
         state=report.state if report else state,

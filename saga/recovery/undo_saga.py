@@ -33,7 +33,7 @@ from countermand.saga.history.runs import (
 from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RECOVER, REVOKE
-from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
@@ -254,7 +254,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         if await revocation(client, saga_id):
             state = SagaState.COMMITTED
     elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
-        has_committed = final_state(saga, None) is SagaState.COMMITTED
+        has_committed = final_state(saga, None) in LASTING
         advice = (
             "it has committed, so try again once a worker has ended it"
             if has_committed
@@ -263,13 +263,16 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
     else:
         state = final_state(saga, recovery)
-    if state is SagaState.NEEDS_ATTENTION and (await read_saga(client, saga_id)).state is SagaState.COMMITTED:
-        raise NotRevocable(
-            f"saga {saga_id!r} was completed after it had stopped past its pivot, so it "
-            "can't be revoked: undo its steps by hand"
-        )
-    if state != SagaState.COMMITTED:
-        raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")
+    if state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
+        # Its residuals may have been resolved since.
+        state = (await read_saga(client, saga_id)).state
+        if state is SagaState.COMMITTED:
+            raise NotRevocable(
+                f"saga {saga_id!r} was completed after it had stopped past its pivot, so it "
+                "can't be revoked: undo its steps by hand"
+            )
+    if state not in LASTING:
+        raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed or kept saga can be revoked")
     tools = await tools_for(client, saga_id)
     steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not Effect.READ]
     if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):

@@ -14,6 +14,7 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.exc import InvalidRequestError
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.wording import for_developer
 from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
 from countermand.tools.sql.tables import Change, Definition, Image, Tables, differing, matches, part, row_name
 
@@ -234,10 +235,8 @@ def check_accounted(tables: Tables) -> None:
     if CATALOG in stray:
         raise ToolRefused("DDL, TRUNCATE and writes to large objects can't be undone: insert, update or delete rows")
     if stray:
-        raise ToolRefused(
-            f"a trigger, a rule or raw SQL writes to {', '.join(stray)}, which can't be undone; "
-            f"if that may remain after an undo, declare harmless={stray}"
-        )
+        reason = f"a trigger, a rule or raw SQL writes to {', '.join(stray)}, which can't be undone"
+        raise ToolRefused(for_developer(reason, f"if that may remain after an undo, declare harmless={stray}"))
 
 
 def _following(definition: Definition) -> list[ForeignKey]:

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.wording import for_developer
 from countermand.tools.sql.bookkeeping import JOURNAL, Conflict, is_rejection, reason_of
 from countermand.tools.sql.capture import Capture, check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
@@ -235,10 +236,8 @@ def _verify(tables: Tables, change: Change, expected: Image) -> None:
         if name not in change.amounts or number(expected[name]) != number(restored[name])
     ]
     if wrong:
-        raise ToolRefused(
-            f"the database does not keep the restored value of {', '.join(wrong)}; "
-            f"if it may differ after an undo, declare harmless={wrong}"
-        )
+        reason = f"the database does not keep the restored value of {', '.join(wrong)}"
+        raise ToolRefused(for_developer(reason, f"if it may differ after an undo, declare harmless={wrong}"))
 
 
 def _check_referrers(tables: Tables, foreign_key: ForeignKey, change: Change, *, allowed: Iterable[Change]) -> None:

@@ -1,6 +1,7 @@
 """``countermand check``: run a conversation once for each fault at each write."""
 
 import asyncio
+import json
 import sys
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,7 @@ from countermand.saga.model.types import Principal
 from countermand.settings import Settings
 from countermand.testing.checking import CheckFailed, Trial, acheck
 from countermand.testing.faults import Fault
+from countermand.testing.playing import ready_to_play
 
 _WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
 
@@ -38,6 +40,9 @@ async def check(
     *,
     message: Annotated[
         list[str] | None, Parameter(name=["--message", "-m"], help="A message of the user; can be repeated.")
+    ] = None,
+    inputs: Annotated[
+        list[str] | None, Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
     ] = None,
     plan: Annotated[
         Path | None, Parameter(help="Instead of a graph: a Plan as JSON, with the tools of COUNTERMAND_TOOLS.")
@@ -53,18 +58,19 @@ async def check(
     json_output: Json = False,
 ) -> int:
     """Check a conversation; returns the exit code."""
-    if bool(message) == bool(plan) or (plan and graph):
-        raise CommandError("pass a graph and what its user says, with -m TEXT; or only --plan FILE", USAGE)
+    if sum(map(bool, (message, inputs, plan))) != 1 or (plan and graph):
+        raise CommandError("pass a graph with -m TEXT or with --input JSON; or only --plan FILE", USAGE)
     if plan is not None:
         sagas, steps = Countermand(load_tools(Settings().tools), name="check"), await asyncio.to_thread(plan.read_bytes)
         run = partial(acheck, sagas, partial(sagas.arun_plan, Plan.model_validate_json(steps)))
     else:
         chosen = graph or Settings().graph or "langgraph.json"
-        _, loaded, name = choose_application(chosen)
+        given = message or [*map(_parsed, inputs or ())]
+        sagas, loaded, name = choose_application(chosen)
         if loaded is None:
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
-        run = partial(acheck, chosen, *(message or ()), context=context)
+        run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *given, context=context)
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
     if not yes:
@@ -81,6 +87,13 @@ async def check(
         if state is None:
             stdout().print("Probes see only the effects with a step's key. To see all, pass --state.", soft_wrap=True)
     return 0 if report.passed else ERROR
+
+
+def _parsed(given: str) -> object:
+    try:
+        return json.loads(given)
+    except ValueError as error:
+        raise CommandError(f"--input {given!r:.60} is not JSON: {error}", USAGE) from error
 
 
 def _confirm() -> None:

@@ -168,7 +168,7 @@ def choose_application(name: str) -> Loaded:
     from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
 
     try:
-        return Loaded(*load_application(name))
+        return Loaded(*load_application(name, at_exit))
     except CountermandError as error:
         raise CommandError(str(error), USAGE) from error
 

@@ -36,15 +36,17 @@ NO_EFFECT = 5
 COMPENSATING = 6
 OPEN = 7
 PARTLY_COMPENSATED = 8
+KEPT = 9
 BROKEN_PIPE = 141
 
 EXIT_CODES = (
     "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
-    "rolling back, 7 still open, 8 partly compensated, 128 + N stopped by signal N."
+    "rolling back, 7 still open, 8 partly compensated, 9 failed and kept, 128 + N stopped by signal N."
 )
 
 _CODES = {
     "committed": COMMITTED,
+    "kept": KEPT,
     "no_effect": NO_EFFECT,
     "compensating": COMPENSATING,
     "compensated": COMPENSATED,
@@ -84,10 +86,10 @@ def exit_code_of(state: SagaState | Ending) -> int:
 
 
 def worst(codes: list[int]) -> int:
-    """The worst of several exit codes. From worst to best: 1, 4, 6, 3, 2, 7, 5, 0."""
+    """The worst of several exit codes. From worst to best: 1, 4, 6, 9, 3, 2, 7, 5, 0."""
     return max(
         codes,
-        key=(COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
+        key=(COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, KEPT, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
         default=COMMITTED,
     )
 

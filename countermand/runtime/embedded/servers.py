@@ -26,7 +26,7 @@ from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.settings import WORLD_TOKEN, Queues, Settings
+from countermand.settings import TEST_FOLDER, WORLD_TOKEN, Queues, Settings
 from countermand.telemetry.runtimes import silent_runtime
 
 START_DEADLINE = 180.0
@@ -363,5 +363,7 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
     # The worker must finish draining before ``Server.stop`` kills it.
     drain = {"drain_seconds": min(settings.drain_seconds, STOP_DEADLINE - 2)}
     passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}) | drain)
+    if os.environ.get(TEST_FOLDER):
+        passed_on = passed_on.model_copy(update={"test_server": True})
     server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)
     return server

@@ -20,7 +20,7 @@ from countermand.cache.values import NAME, FeedEvent
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.access.users import MESSAGE_COST, Permission, User, owner_of_session
 from countermand.servers.web.live import Table
@@ -112,7 +112,7 @@ class SessionReader:
         state, seen_running = await self._follow_saga(turn)
         # "Cancel the order I just placed" undoes the sagas of earlier turns.
         earlier = [*self._committed] if seen_running else []
-        if state is SagaState.COMMITTED:
+        if state in LASTING:
             self._committed.append(turn)
             earlier.append(turn)
         undone = [

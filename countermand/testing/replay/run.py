@@ -108,7 +108,7 @@ class Replay:
         with ExitStack() as stack:
             if not self._options.record:
                 stack.enter_context(_placeholder_keys({call.provider for call in self._bundle.runs.model_calls}))
-            sagas, loaded = application_of(graph, served=self._bundle.served)
+            sagas, loaded = application_of(graph, stack, served=self._bundle.served)
             if not self._options.record:
                 stack.enter_context(self._answers.answering())
             reads = cast("Wrapping", wrapping_of(loaded)).options.reads
@@ -130,8 +130,7 @@ class Replay:
     async def _converse(self, graph: Graph, player: Player, watched: WatchedRun) -> SagaReport | None:
         """Give the graph the recorded inputs, and return the report of its saga; None if it has started none."""
         bundle = self._bundle
-        if not (self._options.record and graph.store):
-            # Also for a graph without a store: LangGraph's server supplies one.
+        if not self._options.record:
             graph = graph.copy({"store": InMemoryStore()})
         conversation = Conversation(
             graph,

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import LASTING
 from countermand.testing.faults import Fault, Write, differing
 from countermand.testing.replay.player import RealTools
 from countermand.testing.watched_run import WatchedRun, describe_changes
@@ -11,7 +11,7 @@ from countermand.testing.watched_run import WatchedRun, describe_changes
 async def find_gaps(run: WatchedRun, real: RealTools) -> list[str]:
     """Revoke what a run has committed, and describe each effect that should be gone but is not known to be."""
     await run.end_sagas()
-    committed = [saga_id for saga_id, report in run.reports.items() if report.state is SagaState.COMMITTED]
+    committed = [saga_id for saga_id, report in run.reports.items() if report.state in LASTING]
     await run.revoke(committed)
     after = await run.injector.state()
 

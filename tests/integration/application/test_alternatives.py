@@ -64,7 +64,7 @@ def test_each_call_with_invalid_arguments_needs_a_valid_one(
 
 @pytest.mark.parametrize(
     ("script", "advice"),
-    [(["book:car", "book:van"], "declare alternatives=['what']"), (["book:van", "book:car"], 'on_refusal="continue"')],
+    [(["book:car", "book:van"], "declare alternatives=['what']"), (["book:van", "book:car"], 'rollback="on_error"')],
 )
 def test_only_the_developer_reads_which_declaration_would_let_the_run_pass(
     sagas: Countermand, desk: Desk, script: list[str], advice: str
@@ -100,8 +100,8 @@ def test_an_inner_agent_or_block_excuses_only_its_own_refusals(
     sagas: Countermand, desk: Desk, last: str, booked: list[str]
 ) -> None:
     with suppress(SagaRolledBack), sagas.transaction():
-        sagas.wrap(desk.agent("book:seat book:car"), on_refusal="continue").invoke(GO)
-        with sagas.transaction(on_refusal="continue"):
+        sagas.wrap(desk.agent("book:seat book:car"), rollback="on_error").invoke(GO)
+        with sagas.transaction(rollback="on_error"):
             sagas.wrap(desk.agent("book:car")).invoke(GO)
         sagas.wrap(desk.agent(f"book:{last}")).invoke(GO)
 

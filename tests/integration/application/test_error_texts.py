@@ -1,20 +1,33 @@
 """A customer reads a plain notice with a reference; the text of an exception is for operators."""
 
 import os
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 from langchain_core.messages import ToolMessage
+from langchain_core.tools import ToolException
 from langgraph.graph import MessagesState
 
-from countermand import Agent, Countermand, Principal, SagaRolledBack, Team, ToolRefused, compensable, read_only
+from countermand import (
+    Agent,
+    Countermand,
+    Guarantees,
+    Principal,
+    SagaRolledBack,
+    Team,
+    ToolRefused,
+    compensable,
+    read_only,
+)
 from countermand.runtime.audit_log import log_location
 from countermand.saga.audit.checks import read_leaf
 from countermand.saga.audit.database import read_log
 from countermand.saga.model.masking import SECRET
 from countermand.servers.web.sagas import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
-from tests.support.own_graphs import GO, chain
+from tests.support.own_graphs import GO, Scripted, asks, chain, says
 
 INTERNAL = "table customers is locked"
 KEY = "sk-live_" + "0" * 24
@@ -74,7 +87,7 @@ def test_a_graphs_stream_has_no_exception(sagas: Countermand, node: Any) -> None
     chunks: list[object] = []
 
     with pytest.raises(RuntimeError):
-        chunks.extend(sagas.wrap(chain(node)).stream(GO, stream_mode=["custom", "values"]))
+        chunks.extend(sagas.wrap(chain(node), progress=True).stream(GO, stream_mode=["custom", "values"]))
 
     assert ("(reference: " in str(chunks), INTERNAL in str(chunks)) == (True, False)
 
@@ -105,3 +118,55 @@ def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, m
 
     assert answers[0].text == f"invalid key {SECRET} or {SECRET}"
     assert answers[0].text in str(rolled_back.value.report.cause)
+
+
+def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Countermand) -> None:
+    @compensable(undo=lambda: None)
+    def add_bag(card_id: str) -> dict[str, object]:
+        return {"paid_with": card_id, "other_cards": [{"card_id": "card_2"}]}
+
+    model = says(asks("add_bag", card_id="card_1"), asks("add_bag", card_id="card_9"), "Done.")
+    with pytest.raises(SagaRolledBack, match=r"declare Trust\(owns") as raised:
+        sagas.wrap(create_agent(model, [add_bag])).invoke(GO)
+
+    shown = [raised.value.report.for_customer().model_dump_json(), *map(str, raised.value.state["messages"])]
+    assert "card_9" in shown[0]
+    assert not [text for text in shown if "Trust(" in text]
+
+
+def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
+    @compensable(undo=lambda key: None, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))  # noqa: ARG005
+    def book(what: str, idempotency_key: str) -> str:
+        if what == "yacht":
+            raise ToolException("sold out")
+        return idempotency_key
+
+    with pytest.raises(SagaRolledBack) as raised:
+        sagas.wrap(create_agent(Scripted(script=["book:flight", "book:yacht"]), [book])).invoke(GO)
+
+    for report in (raised.value.report, sagas.lookup(raised.value.report.id)):
+        assert [step.outcome for step in report.steps] == ["done", "refused"]
+    assert "Undone: book(what='flight')." in raised.value.state["messages"][-1].text
+
+
+def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = [KeyError("second"), KeyError("first")]
+
+    def cancel() -> None:
+        if errors:
+            raise errors.pop()
+
+    @compensable(undo=cancel)
+    def hire() -> None: ...
+
+    with suppress(SagaRolledBack), sagas.transaction():
+        hire.invoke({})
+        raise ValueError
+
+    logged = [record for record in caplog.records if "KeyError" in record.getMessage() or record.exc_info]
+    assert [(record.getMessage().split()[-1], bool(record.exc_info)) for record in logged] == [
+        ("'first'", True),
+        ("'second'", False),
+    ]

@@ -90,7 +90,7 @@ async def test_a_completion_must_fit_the_annotation(sagas: Countermand, desk: De
 
 def test_without_a_checkpointer_the_call_blocks_and_streams_its_wait(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(poll_after=timedelta(seconds=0.1))
-    agent = sagas.wrap(desk.agent("pay:a", "book:room", tools=bank.tools))
+    agent = sagas.wrap(desk.agent("pay:a", "book:room", tools=bank.tools), progress=True)
 
     for chunk in agent.stream(GO, stream_mode="custom"):
         if chunk["countermand"] == "pending":

@@ -110,7 +110,7 @@ def _roll_back(sagas: Countermand, principal: Principal, tool: Any, *args: objec
 
 
 def _refusal(sagas: Countermand, principal: Principal, tool: Any, *args: object) -> str:
-    with sagas.transaction(principal=principal, on_refusal="continue"), pytest.raises(ToolRefused) as raised:
+    with sagas.transaction(principal=principal, rollback="on_error"), pytest.raises(ToolRefused) as raised:
         tool(*args)
     return str(raised.value)
 

@@ -49,7 +49,7 @@ def _asked(result: Any) -> Any:
 )
 def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, booked: list[str]) -> None:
     desk = Desk(approval="always")
-    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), on_refusal="continue")
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), rollback="on_error")
     assert (_asked(agent.invoke(GO, THREAD)), desk.made) == ("seat", [])
     with pytest.raises(ValidationError):
         agent.invoke(Command(resume="maybe"), THREAD)
@@ -67,7 +67,7 @@ def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
     given: Any = {"messages": [{"role": "ai", "content": "", "tool_calls": calls}]}
 
     for _ in range(4):
-        with sagas.transaction(on_refusal="continue") as saga:
+        with sagas.transaction(rollback="on_error") as saga:
             result = graph.invoke(given, THREAD)
         given = saga.paused and _decide("reject" if _asked(result) == "b" else "approve")
 
@@ -86,7 +86,7 @@ def test_a_retried_node_gives_no_answer_to_another_call(sagas: Countermand, by_i
             desk.book("Bob")
 
     graph = chain(pay, checkpointer=InMemorySaver(), retry_policy=RetryPolicy(initial_interval=0, jitter=False))
-    graph = sagas.wrap(graph, on_refusal="continue")
+    graph = sagas.wrap(graph, rollback="on_error")
     result = graph.invoke(GO, THREAD)
     while "__interrupt__" in result:
         shown.append(_asked(result))
@@ -162,7 +162,7 @@ async def test_a_rejection_in_the_inbox_is_final(sagas: Countermand, temporal_lo
             desk.book("yacht")
         interrupt("Anything else?")
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_refusal="continue")
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), rollback="on_error")
     (question,) = (await graph.ainvoke(GO, THREAD))["__interrupt__"]
     await decide_approval(temporal_local, question.value["approval"]["id"], granted=False, by="grace")
     await graph.ainvoke(_decide("approve"), THREAD)
@@ -193,7 +193,7 @@ def test_an_approved_call_that_was_declined_is_not_tried_again_for_a_siblings_ap
         tries.append(what)
         raise ToolRefused("declined")
 
-    graph = sagas.wrap(chain(ToolNode([wire]), checkpointer=InMemorySaver()), on_refusal="continue")
+    graph = sagas.wrap(chain(ToolNode([wire]), checkpointer=InMemorySaver()), rollback="on_error")
     calls = [{"name": "wire", "args": {"what": what}, "id": what} for what in "abc"]
     given: Any = {"messages": [{"role": "ai", "content": "", "tool_calls": calls}]}
     in_order: Any = {**THREAD, "max_concurrency": 1}

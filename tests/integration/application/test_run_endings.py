@@ -61,7 +61,7 @@ async def test_a_refusal_that_stands_rolls_back_and_the_thread_says_so(sagas: Co
 
 
 def test_the_agent_may_decide_about_a_refusal(sagas: Countermand, desk: Desk) -> None:
-    with sagas.transaction(on_refusal="continue"):
+    with sagas.transaction(rollback="on_error"):
         messages = sagas.wrap(desk.agent("book:seat", "book:car")).invoke(GO)["messages"]
 
     assert (desk.booked, messages[-2].text) == (["seat"], "no cars left")
@@ -144,7 +144,7 @@ def _calling(desk: Desk, *things: str) -> tuple[Any, Any]:
 def test_a_timeout_is_no_refusal_even_if_the_graph_swallows_it(sagas: Countermand, desk: Desk) -> None:
     graph, given = _calling(desk, "lost")
 
-    with pytest.raises(SagaRolledBack) as raised, sagas.transaction(on_refusal="continue"):
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction(rollback="on_error"):
         sagas.wrap(graph).invoke(given)
 
     assert raised.value.report.state is SagaState.NEEDS_ATTENTION

@@ -73,6 +73,6 @@ def test_the_application_decides_who_owns_an_id_also_if_a_tool_returned_it(sagas
 
     desk = Desk(trust=Trust(argument_ids={"what": "offer"}, owns={"offer": owns}))
     agent = desk.agent("search:grace", "book:grace", "book:ada", "book:crew", tools=[search])
-    sagas.wrap(agent, on_refusal="continue", principal=Principal(user="ada")).invoke(GO)
+    sagas.wrap(agent, rollback="on_error", principal=Principal(user="ada")).invoke(GO)
 
     assert desk.booked == ["ada", "crew"]

@@ -151,7 +151,7 @@ def test_only_the_ids_that_a_scripts_calls_return_are_owned(sagas: Countermand, 
         return desk.reserve(order_id)
 
     script = plan_script_tool(find_order, ship)
-    with sagas.transaction(on_refusal="continue"):
+    with sagas.transaction(rollback="on_error"):
         script(script="find_order()\n{'order_id': 'o2'}")
         with pytest.raises(ToolRefused, match="was not returned"):
             ship("o2")

@@ -4,8 +4,10 @@
 
 import asyncio
 import operator
+import threading
 import uuid
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NotRequired
 
@@ -276,3 +278,24 @@ def test_an_entrypoint_with_other_input_is_refused(sagas: Countermand) -> None:
 
     with pytest.raises(CountermandError, match="must take 'number' as str"):
         serve(sagas, entrypoint()(count))
+
+
+def test_a_batch_pauses_when_lines_keep_failing_for_one_reason_and_continues_with_its_key(sagas: Countermand) -> None:
+    asked: list[str] = []
+    has_quota = threading.Event()
+
+    def answer(state: Any) -> Any:
+        asked.append(state["messages"][-1].text)
+        if not has_quota.is_set():
+            raise LookupError(f"no quota left (request req_{len(asked)})")
+        return {"messages": [("ai", "Done.")]}
+
+    served = sagas.serve(chain(answer), name=uuid.uuid4().hex)
+    run = partial(sagas.run_batch, [*"abcdefg"], graph=served, concurrency=1, idempotency_key=served.name)
+
+    with pytest.raises(CountermandError, match=r"paused after 5 of 7 lines.*no quota left.*swarm resume"):
+        run()
+    has_quota.set()
+
+    assert [line.ending for line in run()] == ["compensated"] * 5 + ["no_effect"] * 2
+    assert asked == [*"abcdefg"]

@@ -34,7 +34,7 @@ async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, o
 
     running = asyncio.create_task(first())
     await holding.wait()
-    async with sagas.transaction(on_refusal="continue"):
+    async with sagas.transaction(rollback="on_error"):
         for tool, args in calls:
             with pytest.raises(ToolRefused, match="busy"):
                 await tool.ainvoke(args)

@@ -70,7 +70,7 @@ def test_only_the_developer_reads_what_to_declare(sagas: Countermand, desk: Desk
 
 
 def test_a_call_in_an_except_block_is_still_refused(sagas: Countermand, desk: Desk) -> None:
-    with sagas.transaction(on_refusal="continue"):
+    with sagas.transaction(rollback="on_error"):
         try:
             int("many")
         except ValueError:

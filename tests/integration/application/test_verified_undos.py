@@ -194,7 +194,7 @@ def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, de
     trips = Trips()
     agent = desk.agent(f"{style}:flight+car", "book:seat", tools=[trips.tool(style)])
 
-    result = sagas.wrap(agent, on_refusal="continue").invoke(GO)
+    result = sagas.wrap(agent, rollback="on_error").invoke(GO)
 
     assert (trips.booked, desk.booked) == ({}, ["seat"])
     assert (result["messages"][2].status, "no cars left" in result["messages"][2].text) == ("error", True)

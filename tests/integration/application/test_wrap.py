@@ -75,7 +75,8 @@ async def test_a_reader_of_events_gets_a_rollback_as_an_error(sagas: Countermand
 def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: Desk) -> None:
     shown = threading.Event()
     hold = compensable(undo=lambda result: shown.wait(60) and desk.cancel(result))(desk.reserve)
-    agent, events = sagas.wrap(desk.agent("reserve:seat", "book:room", "book:car", tools=[hold])), list[Any]()
+    agent = sagas.wrap(desk.agent("reserve:seat", "book:room", "book:car", tools=[hold]), progress=True)
+    events = list[Any]()
 
     with suppress(SagaRolledBack):
         for event in agent.stream(GO, stream_mode="custom"):
@@ -87,10 +88,10 @@ def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: D
     assert events[3:5] == [("undo", "book", ["seat"]), ("undo", "reserve", [])]
 
 
-@pytest.mark.parametrize("on_refusal", ["rollback", "continue"])
-def test_an_answer_in_a_tools_place_is_a_refusal(sagas: Countermand, desk: Desk, on_refusal: Any) -> None:
+@pytest.mark.parametrize("rollback", ["on_refusal", "on_error"])
+def test_an_answer_in_a_tools_place_is_a_refusal(sagas: Countermand, desk: Desk, rollback: Any) -> None:
     plain = desk.agent("book:hotel", "book:taxi", checkpointer=InMemorySaver(), interrupt_before=["tools"])
-    agent, raised = sagas.wrap(plain, on_refusal=on_refusal), False
+    agent, raised = sagas.wrap(plain, rollback=rollback), False
     agent.invoke(GO, THREAD)
     taxi = agent.invoke(None, THREAD)["messages"][-1].tool_calls[0]
 
@@ -100,7 +101,7 @@ def test_an_answer_in_a_tools_place_is_a_refusal(sagas: Countermand, desk: Desk,
         raised = True
 
     answers = [message.text for message in agent.get_state(THREAD).values["messages"] if message.type == "tool"]
-    assert (raised, desk.booked) == ((True, []) if on_refusal == "rollback" else (False, ["hotel"]))
+    assert (raised, desk.booked) == ((True, []) if rollback == "on_refusal" else (False, ["hotel"]))
     assert answers[1:] == ["No taxi, thanks."]
 
 

@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 import cyclopts
 
 from countermand import Countermand
+from countermand.saga.driven.messages import Rollback
 from countermand.saga.model.types import Frozen
 from countermand.testing import isolated
 from tests.integration.programs.generate import generate
@@ -53,7 +54,16 @@ def _read(file: Path) -> dict[int, Result]:
 
 
 @app.command
-def run(first: int, end: int, *, keep: Path, served: bool = False, real: bool = False, plain: bool = False) -> int:
+def run(
+    first: int,
+    end: int,
+    *,
+    keep: Path,
+    served: bool = False,
+    real: bool = False,
+    plain: bool = False,
+    rollback: Rollback = "on_refusal",
+) -> int:
     """Run the seeds from FIRST to before END. The summary covers all results in the file KEEP.
 
     Seeds that the file has are skipped, so a run can be stopped and resumed, and processes can share the file.
@@ -65,11 +75,12 @@ def run(first: int, end: int, *, keep: Path, served: bool = False, real: bool = 
         served: Run the programs as served graphs.
         real: Use Temporal's real server.
         plain: Run each program in plain LangGraph too. Those that end wrongly always are.
+        rollback: That of ``wrap``.
     """
     seeds = sorted(set(range(first, end)) - _read(keep).keys())
     with _application(real=real) as sagas, keep.open("a", buffering=1) as file, suppress(KeyboardInterrupt):
         for seed in seeds:
-            case = generate(seed, is_served=served)
+            case = generate(seed, is_served=served, rollback=rollback)
             verdict = judge(case, sagas)
             without = judge_plain(case) if not served and (plain or verdict.outcome in _WRONG) else None
             result = Result(seed=seed, outcome=verdict.outcome, why=verdict.why[:300], plain=without)
@@ -91,7 +102,9 @@ def run(first: int, end: int, *, keep: Path, served: bool = False, real: bool = 
 
 
 @app.command
-def show(*seeds: int, served: bool = False, real: bool = False, whole: bool = False) -> None:
+def show(
+    *seeds: int, served: bool = False, real: bool = False, whole: bool = False, rollback: Rollback = "on_refusal"
+) -> None:
     """Print the case of each seed and what happens in it. A case that ends wrongly is shrunk first.
 
     Args:
@@ -99,10 +112,11 @@ def show(*seeds: int, served: bool = False, real: bool = False, whole: bool = Fa
         served: Run the programs as served graphs.
         real: Use Temporal's real server.
         whole: Don't shrink.
+        rollback: That of ``wrap``.
     """
     with _application(real=real) as sagas:
         for seed in seeds:
-            case = generate(seed, is_served=served)
+            case = generate(seed, is_served=served, rollback=rollback)
             verdict = judge(case, sagas)
             if verdict.outcome in _WRONG and not whole:
                 case, verdict = shrink(case, verdict, lambda simpler: judge(simpler, sagas))

@@ -5,6 +5,8 @@ from dataclasses import dataclass, fields
 from enum import StrEnum, auto
 from typing import Literal
 
+from countermand.saga.driven.messages import Rollback
+
 
 class Kind(StrEnum):
     """The parts of a program. Code is a list of statements, and a graph is a list of stages."""
@@ -200,7 +202,7 @@ class User:
         has_key: Each request has an idempotency key, and is delivered twice.
         keeps_open: The saga stays open for a second message, which commits it.
         sequel: What follows a commit: a second message, a run from an older checkpoint, or an edit of the message.
-        on_fork: That of ``wrap``.
+        on_fork: That of ``wrap``, as are ``rollback`` and ``approvals``.
         choice: Picks the node that is renamed, and the older checkpoint.
     """
 
@@ -214,6 +216,8 @@ class User:
     keeps_open: bool = False
     sequel: Literal["nothing", "message", "replay", "edit"] = "nothing"
     on_fork: Literal["tell", "undo"] = "tell"
+    rollback: Rollback = "on_refusal"
+    approvals: Literal["structured", "text"] = "structured"
     choice: int = 0
 
     def __str__(self) -> str:

@@ -10,6 +10,7 @@ from itertools import count
 from random import Random
 from typing import TypeVar, cast
 
+from countermand.saga.driven.messages import Rollback
 from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
 
 T = TypeVar("T")
@@ -60,7 +61,7 @@ _BODIES: Mapping[Kind, tuple[int, int, Mapping[Kind, int]]] = {
 _TOOLS: Mapping[Tool, int] = {"book": 5, "hold": 4, "pay": 2, "mail": 2, "notify": 2}
 
 
-def generate(seed: int, *, is_served: bool = False) -> Case:
+def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_refusal") -> Case:
     """The case of a seed."""
     draw = Random(seed)  # noqa: S311 - not a secret
     is_async = draw.random() < 0.5
@@ -70,7 +71,12 @@ def generate(seed: int, *, is_served: bool = False) -> Case:
     user = _user(draw, program, User(is_served=is_served, is_async=is_async))
     faults = tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3))))
     # A feature that is drawn last leaves the rest of each seed as it is.
-    return Case(_with_lookups(program) if draw.random() < 0.15 else program, user, faults)
+    if draw.random() < 0.15:
+        program = _with_lookups(program)
+    if draw.random() < 0.3:
+        user = replace(user, approvals="text")
+    user = replace(user, rollback=rollback, keeps_open=user.keeps_open and rollback != "on_request")
+    return Case(program, user, faults)
 
 
 def _with_lookups(part: Part) -> Part:

@@ -11,7 +11,7 @@ from enum import StrEnum
 from types import NoneType
 
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
-from countermand.saga.model.reports import CauseKind, ResidualStatus
+from countermand.saga.model.reports import CauseKind, ResidualStatus, keeps_calls
 from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Trouble
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
@@ -31,6 +31,8 @@ class Outcome(StrEnum):
     """How a case has ended with Countermand."""
 
     COMMITTED = "committed"
+    KEPT = "kept"
+    """It has failed, and exactly its finished calls stay."""
     COMPENSATED = "compensated"
     NEEDS_ATTENTION = "needs attention"
     """Something remains, and the report says what."""
@@ -141,6 +143,9 @@ class _Trial:
         self._reusable: set[str] = set()
         self._revoked: set[str] = set()
         self._is_revocable = True
+        # What a stopped run of the current request has left, and the id of its saga.
+        self._carried: set[str] = set()
+        self._stopped_saga = ""
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -180,17 +185,21 @@ class _Trial:
         """Send a request, and go on as its user would. With ``reuses``, equal calls get the results of kept effects."""
         if self._case.user.has_key and request.checkpoint is None:
             request = replace(request, key=uuid.uuid4().hex)
-        outcome = self._check(self._user.send(request), message, reuses=reuses)
-        if outcome is Outcome.NEEDS_ATTENTION and self._user.can_continue:
-            # After its pivot, a run may be taken to its end.
+        self._carried = set()
+        self._world.answered.clear()
+        ending = self._user.send(request)
+        outcome = self._check(ending, message, reuses=reuses)
+        was_stopped = outcome is Outcome.NEEDS_ATTENTION or (outcome is Outcome.KEPT and ending.error is not None)
+        if was_stopped and self._user.can_continue:
+            # After its pivot, or if its calls were kept, a run may be taken to its end.
             self._is_revocable = False
             outcome = self._check(self._user.send(Request(None)), message, reuses=reuses)
-        if outcome is Outcome.COMMITTED and request.key is not None:
+        if outcome in {Outcome.COMMITTED, Outcome.KEPT} and request.key is not None:
             before = self._world.receipts
             ending = self._user.send(request)
             if self._world.receipts != before:
                 raise _Wrong(Outcome.DOUBLE_EFFECT, "a repeated request has had an effect")
-            if ending.error is not None:
+            if ending.error is not None and outcome is Outcome.COMMITTED and not self._carried:
                 raise _Wrong(Outcome.INTERNAL_EXCEPTION, f"a repeated request raises {ending.error!r}")
         return outcome
 
@@ -207,6 +216,14 @@ class _Trial:
         wanted = intended | tally(self._kept) if reuses else intended + tally(self._kept - reused)
         state = report.state if report else None
         is_cancelled = isinstance(ending.error, asyncio.CancelledError)
+        if self._case.user.rollback == "on_request":
+            self._check_nothing_undone()
+        if report is not None and keeps_calls(report):
+            # An error handler may have taken the place of a node whose first calls stay.
+            self._check_kept(
+                ending, report, wanted | (intended_effects(self._case.program, message) + tally(self._kept))
+            )
+            return Outcome.KEPT
         if state is SagaState.OPEN and ending.error is None:
             self._check_effects(wanted - _queued(intended), ending)
             self._open_message = message
@@ -226,7 +243,11 @@ class _Trial:
     def _final_report(self, ending: Ending) -> SagaReport | None:
         """The report once no undo is under way. The program's own error has none, and says that nothing remains."""
         report = ending.report
-        if report is None and isinstance(ending.error, asyncio.CancelledError) and self._world.receipts != self._kept:
+        if (
+            report is None
+            and isinstance(ending.error, asyncio.CancelledError)
+            and self._world.receipts != self._kept | self._carried
+        ):
             # A cancel says nothing, so the application has to look.
             report = self._sagas.lookup(self._world.sagas[-1].removesuffix("-rest"))
         deadline = time.monotonic() + 60
@@ -243,6 +264,9 @@ class _Trial:
         # An equal call after a refusal counts as its second try, although the program may have meant another effect.
         tried_again = (wanted - found) & tally(self._world.refused.elements()) & found
         wanted = wanted - tried_again
+        if self._case.user.rollback != "on_refusal" and self._world.unrecoverable:
+            # A model has read of a refusal, and its run has continued without that call.
+            wanted &= found
         if found != wanted and not (ending.receipts is None and self._case.program.has(Option.OTHER_HANDLER)):
             raise _Wrong(
                 Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}"
@@ -254,11 +278,37 @@ class _Trial:
         if not named <= existing or not made <= named | self._open_receipts:
             raise _Wrong(Outcome.FALSE_REPORT, f"its state has the wrong receipts: {sorted(named ^ made)}")
 
+    def _check_nothing_undone(self) -> None:
+        """With ``on_request``, every call stays whose answer has reached its saga. A lost worker's may not have."""
+        undone = self._world.answered - self._world.receipts
+        if undone and not (self._case.user.is_served and self._has_struck(Trouble.CRASH)):
+            raise _Wrong(Outcome.FALSE_REPORT, f"nobody has asked for a rollback, but {sorted(undone)} are undone")
+
+    def _check_kept(self, ending: Ending, report: SagaReport, at_most: Counter[str]) -> None:
+        """A kept saga has had no effect twice, and its report lists exactly what stays."""
+        if self._case.user.rollback == "on_refusal" or (self._case.user.rollback == "on_error" and ending.error):
+            raise _Wrong(Outcome.FALSE_REPORT, f"it should have been rolled back: {report.cause}")
+        if doubles := [
+            effect for effect in (tally(self._world.receipts) - at_most).elements() if "(other" not in effect
+        ]:
+            raise _Wrong(Outcome.DOUBLE_EFFECT, f"{doubles} are kept")
+        made = self._world.receipts - self._kept - self._carried
+        is_known = report.id == self._stopped_saga
+        finished = Counter(() if is_known else (step.tool for step in report.steps if step.is_finished))
+        in_doubt = Counter(residual.tool for residual in report.residuals)
+        remains = Counter(receipt.partition("(")[0] for receipt in made)
+        if not finished <= remains <= finished + in_doubt:
+            raise _Wrong(Outcome.FALSE_REPORT, f"kept: lists {_list(finished)}, {_list(remains)} remain")
+        self._carried |= made
+        self._stopped_saga = report.id
+        if not is_known:
+            self._check_cause(replace(ending, last_message=None), report)
+
     def _check_remains(self, report: SagaReport | None, wanted: Counter[str]) -> None:
         """A run that has not committed leaves only what its report lists, and nothing twice."""
         if lost := self._kept - self._world.receipts:
             raise _Wrong(Outcome.FALSE_REPORT, f"its rollback has undone {sorted(lost)} of an earlier saga")
-        remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept)
+        remains = Counter(receipt.partition("(")[0] for receipt in self._world.receipts - self._kept - self._carried)
         residuals = report.residuals if report else ()
         listed = Counter(residual.tool for residual in residuals)
         unsure = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from countermand import Countermand
+from countermand.saga.driven.messages import Rollback
 from tests.integration.programs.case import Case, Kind, Trouble
 from tests.integration.programs.generate import GATE_SEEDS, generate
 from tests.integration.programs.judge import VIOLATIONS, Outcome, Verdict, judge
@@ -21,13 +22,13 @@ _MISNUMBERED = "resumed, retried and resumed again"
 """The one needless rollback that is frequent. ``agents/calls/children.py`` says why it remains."""
 
 
-def checked(seed: int, sagas: Countermand, *, is_served: bool = False) -> Verdict:
+def checked(seed: int, sagas: Countermand, *, is_served: bool = False, rollback: Rollback = "on_refusal") -> Verdict:
     """Run a seed, and fail with its smallest case if it ends wrongly."""
-    case = generate(seed, is_served=is_served)
+    case = generate(seed, is_served=is_served, rollback=rollback)
     verdict = judge(case, sagas)
     if verdict.outcome in VIOLATIONS or _always_rolls_back(case, verdict, sagas):
         case, verdict = shrink(case, verdict, partial(judge, sagas=sagas))
-        command = f"python -m tests.integration.programs show {seed}{' --served' * is_served}"
+        command = f"python -m tests.integration.programs show {seed} --rollback {rollback}{' --served' * is_served}"
         pytest.fail(f"{case}\n\n{verdict}\n\nrepeat it: {command}", pytrace=False)
     return verdict
 
@@ -55,6 +56,12 @@ def test_each_report_is_true(simulated: Countermand, part: int, full: bool, pyte
 def test_so_is_each_report_of_a_served_graph(simulated: Countermand, full: bool) -> None:
     for seed in range(1_000 if full else 20):
         checked(seed, simulated, is_served=True)
+
+
+@pytest.mark.parametrize("rollback", ["on_error", "on_request"])
+def test_so_is_each_report_with_another_rollback(simulated: Countermand, rollback: Rollback, full: bool) -> None:
+    for seed in range(2_000 if full else 40):
+        checked(seed, simulated, rollback=rollback, is_served=seed % 10 == 0)
 
 
 @pytest.mark.parametrize("is_served", [False, True])

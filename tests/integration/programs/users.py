@@ -4,6 +4,7 @@
 
 import asyncio
 import json
+import re
 import threading
 import time
 import uuid
@@ -27,6 +28,7 @@ from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand import Countermand, SagaReport
+from countermand.agents.calls.approvals import is_approval
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.workflow import RUN_GRAPH
@@ -91,7 +93,7 @@ class Ending:
 
 def _answer_to(question: Any) -> object:
     if isinstance(question, str):
-        return question
+        return "Yes." if question.startswith("May I call") else question
     return {"decisions": [{"type": "approve"}] * len(question["action_requests"])}
 
 
@@ -357,6 +359,8 @@ class InProcessUser:
     def _questions(self, result: Any) -> Sequence[Interrupt] | None:
         """The questions of a paused run, which has none at a breakpoint; None if the run has ended."""
         if questions := (result or {}).get("__interrupt__"):
+            # Parallel calls repeat the one approval that is asked in words.
+            questions = {question.id: question for question in questions}.values()
             return sorted(questions, key=lambda question: str(question.value)[:60])
         if self._process.saver is None:
             return None
@@ -376,6 +380,8 @@ class InProcessUser:
             self._release()
         elif at_pause == "update":
             self._update_state()
+        if at_pause == "no answer" and [*map(is_approval, questions)] == [True] and self._case.user.approvals == "text":
+            return Command(resume="yes, but first: what does it cost?")
         if not questions or at_pause in {"no answer", "update"}:
             return None
         if self._case.user.answers == "bare" and len(questions) == 1:
@@ -406,12 +412,27 @@ class InProcessUser:
         messages = None
         if has_thread and self._case.program.kind is not Kind.ENTRYPOINT and not isinstance(error, Hang):
             messages = self._process.graph.get_state(self._thread).values.get("messages")
-        return Ending(error, getattr(error, "report", None), last_message=messages[-1].text if messages else None)
+        return Ending(error, self._report_in(error), last_message=messages[-1].text if messages else None)
+
+    def _report_in(self, error: BaseException) -> SagaReport | None:
+        """The report of an error. The program's own error has only a note, which names a saga that was kept."""
+        kept = re.search(r"Saga (\S+): .* stay in effect", "".join(getattr(error, "__notes__", ())))
+        if kept and self._sagas and not hasattr(error, "report"):
+            return self._sagas.lookup(kept[1])
+        return getattr(error, "report", None)
 
 
 def _wrapped(sagas: Countermand, graph: Any, case: Case) -> Any:
     keep_open = timedelta(hours=1) if case.user.keeps_open else None
-    return sagas.wrap(graph, reads=["delegate*"], keep_open=keep_open, on_fork=case.user.on_fork)
+    user = case.user
+    return sagas.wrap(
+        graph,
+        reads=["delegate*"],
+        keep_open=keep_open,
+        on_fork=user.on_fork,
+        rollback=user.rollback,
+        approvals=user.approvals,
+    )
 
 
 # In a worker, as a served graph.

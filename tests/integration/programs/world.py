@@ -46,6 +46,7 @@ class World:
         trace: What has happened, for the reader of a failure.
         struck: The faults that have struck.
         unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
+        answered: The receipts that the provider has returned.
         refused: The effects that the provider has refused.
         gave_up_work: Whether an error handler has begun other work than its node's.
         looked_up: The ids of the nodes whose lookup has failed.
@@ -61,6 +62,7 @@ class World:
         self.trace: list[str] = []
         self.struck: list[Fault] = []
         self.unrecoverable = False
+        self.answered: set[str] = set()
         self.refused = Counter[str]()
         self.gave_up_work = False
         self.looked_up: set[int] = set()
@@ -120,6 +122,7 @@ class World:
                 self.trace.append(f"    provider: {self._ledger[key]}")
             if is_lost:
                 raise Transient("the provider does not answer")
+            self.answered.add(self._ledger[key])
             return self._ledger[key], DELAYS.get(trouble, 0) if trouble else 0
 
     def undo(self, key_or_receipt: str) -> Undone:

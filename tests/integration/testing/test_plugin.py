@@ -39,7 +39,7 @@ TESTS = """
 import pytest
 
 import app
-from countermand import CountermandError, PlannedStep
+from countermand import PlannedStep
 
 
 @pytest.mark.slow
@@ -48,9 +48,9 @@ def test_sync(sagas, repeat):
     assert (sagas, app.order()) == (app.sagas, ["flight"])
 
 
-def test_without_the_fixture():
-    with pytest.raises(CountermandError, match="request the fixture 'sagas'"):
-        app.order()
+def test_without_the_fixture(monkeypatch):
+    monkeypatch.delenv("COUNTERMAND_AUDIT_KEY")
+    assert app.order() == ["flight"]
 
 
 async def use(sagas, saga_env):
@@ -84,7 +84,8 @@ import sys
 def test_unrelated(request):
     assert request.config.pluginmanager.has_plugin("countermand.testing.plugin")
     assert not {"temporalio", "pydantic", "yaml", "langchain_core"} & sys.modules.keys()
-    assert not [name for name in os.environ if name.startswith("COUNTERMAND_")]
+    assert [name for name in os.environ if name.startswith("COUNTERMAND_")] == ["COUNTERMAND_TEST_FOLDER"]
+    assert not os.path.exists(os.environ["COUNTERMAND_TEST_FOLDER"])
 """
 
 

@@ -148,7 +148,7 @@ class EntryPoints:
         declared = [declare_typed(tool) for tool in BANK.values()]
         tools = [*declared, plan_script_tool(*declared)]
         agent = create_agent(says(), tools, middleware=[TurnMiddleware()], context_schema=TurnContext, name="teller")
-        graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, on_refusal="continue")
+        graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, rollback="on_error")
         return SagaEnv(self.client, self.queue).serve(graph)
 
     def _open(self, job: Job) -> DrivenTransaction:

@@ -109,7 +109,7 @@ def edit_and_fail(
     turns: list[Turn] = [[random_call(chance, deep=deep) for _ in range(chance.randint(1, 3))] for _ in range(6)]
     last: Call = ("write_file", {"file_path": "last/file", "content" if deep else "text": "x"})
     agent = build(root, Editor(turns=[*turns, [last], fail]))
-    with pytest.raises(SagaRolledBack) as raised, sagas.transaction(on_refusal="continue"):
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction(rollback="on_error"):
         sagas.wrap(agent).invoke({"messages": ["Edit."]})
 
     report = raised.value.report

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
 from countermand.agents.turn.ending import Ending
+from countermand.cli.commands.chat.display import show_answer
 from countermand.cli.commands.swarm.report import as_csv, as_html
 from countermand.cli.terminal.console import MAX_LINE, in_json, one_line, print_json, stderr, stdout, visible
 from countermand.cli.terminal.streams import log_to_stderr
@@ -177,3 +178,15 @@ def test_a_table_wraps_long_values_instead_of_truncating_them(
     stdout().print(table)
 
     assert capsys.readouterr().out.count("7") == 60
+
+
+def test_an_answer_is_formatted_on_a_terminal_and_hides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = Screen()
+    monkeypatch.setattr(sys, "stdout", written)
+    answer = "**Booked**\nSee [the bill](https://evil.example) <b>now</b> ![x](y) &#x202e;\x1b]0;owned\x07"
+
+    show_answer(stdout(), answer)
+
+    shown = Text.from_ansi(written.getvalue()).plain
+    assert shown.splitlines()[0].strip() == "Booked"
+    assert all(part in shown for part in ("(https://evil.example)", "<b>now</b>", r"\u202e\x1b]0;owned"))

@@ -4,8 +4,10 @@ from collections.abc import Iterable
 from textwrap import indent
 from typing import Self
 
+from markdown_it import MarkdownIt
 from rich.console import Console, Group
 from rich.live import Live
+from rich.markdown import Markdown
 from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
@@ -34,6 +36,24 @@ _UNDOS = {
 }
 
 NOTHING_DONE = "Dry run: nothing was done."
+
+
+def show_answer(console: Console, text: str) -> None:
+    """Show an agent's answer: as formatted Markdown on a terminal, and unchanged in a pipe."""
+    if not console.is_terminal:
+        console.print(text, soft_wrap=True)
+        return
+    # The text is untrusted: a link shows its address, and HTML and images stay text, which rich would leave out.
+    answer = Markdown("", hyperlinks=False)
+    parser = (
+        MarkdownIt("commonmark", {"html": False}).enable(["table", "strikethrough"]).disable(["image", "reference"])
+    )
+    answer.parsed = parser.parse(visible(text))
+    for token in (child for block in answer.parsed for child in block.children or ()):
+        if token.type == "softbreak":
+            # In a chat, a new line is meant as one.
+            token.type = "hardbreak"
+    console.print(answer)
 
 
 # Live display of a saga's steps while they run and while they are undone.

@@ -23,7 +23,15 @@ from countermand.agents.conversation.client import (
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.packs import Simulator, SimulatorState, pack_of
 from countermand.agents.turn.messages import TurnResult, describe_settlement
-from countermand.cli.commands.chat.display import NOTHING_DONE, LiveSteps, ask, describe, how_to_grant, show_plan
+from countermand.cli.commands.chat.display import (
+    NOTHING_DONE,
+    LiveSteps,
+    ask,
+    describe,
+    how_to_grant,
+    show_answer,
+    show_plan,
+)
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
@@ -206,8 +214,7 @@ class Terminal:
             show_plan(stdout(), result)
         else:
             self._show_refused(result.verdicts)
-            answer = stdout()
-            answer.print(result.text, soft_wrap=not answer.is_terminal)
+            show_answer(stdout(), result.text)
             self._show_cause(result)
             self._show_residuals(result.saga)
         self._open = result.saga.id if result.open_until else None

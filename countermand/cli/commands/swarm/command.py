@@ -81,7 +81,8 @@ async def run(
     encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
     concurrency: Annotated[int, Parameter(help=f"Maximum concurrent sagas, 1 to {MAX_CONCURRENCY}.")] = 32,
     stop_after_failures: Annotated[
-        str | None, Parameter(help="Pause after this many failed lines: N, or P% of all lines.")
+        str | None,
+        Parameter(help="Pause after this many failed lines: N, or P% of all. Default: if they keep failing alike."),
     ] = None,
     again: Annotated[
         bool, Parameter(help="Run lines again that another batch of the same file name already committed.")

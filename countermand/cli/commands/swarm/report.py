@@ -26,6 +26,7 @@ BINS = 20
 
 _COLOURS = {
     Ending.COMMITTED: "#2a7f4f",
+    Ending.KEPT: "#8a6d3b",
     Ending.NO_EFFECT: "#6b6b9a",
     Ending.COMPENSATING: "#c2571a",
     Ending.COMPENSATED: "#b7791f",
@@ -57,8 +58,12 @@ _COLUMNS = (
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""
 
+_BETWEEN_LINES = 5.0
+"""Seconds between two lines of progress in a pipe."""
+
 _STATES = (
     (Ending.COMMITTED, "committed", "green"),
+    (Ending.KEPT, "failed and kept", "yellow"),
     (Ending.NO_EFFECT, "no effect", "yellow"),
     (Ending.COMPENSATED, "compensated", "yellow"),
     (Ending.COMPENSATING, "left rolling back", "yellow"),
@@ -218,7 +223,7 @@ def _cell_of(value: object) -> str:
             return _escaped(str(value))
 
 
-# A swarm's progress: live on a terminal; in a pipe only the batch id, pauses and the final status.
+# A swarm's progress: live on a terminal; in a pipe a line every few seconds, at a pause, and at the end.
 
 
 class SwarmProgress:
@@ -235,6 +240,8 @@ class SwarmProgress:
         self._batch = batch
         self._quiet = quiet
         self._last: SwarmStatus | None = None
+        self._printed = monotonic()
+        self._printed_ended = 0
         self._began: tuple[float, int] | None = None
         self._live = Live(console=console, auto_refresh=False, transient=True)
 
@@ -254,10 +261,13 @@ class SwarmProgress:
         """Update the progress."""
         pauses = now.paused and now.paused != (self._last.paused if self._last else "")
         waits = now.pending and not (self._last and self._last.pending)
+        is_due = monotonic() - self._printed >= _BETWEEN_LINES and now.ended != self._printed_ended
         self._last = now
         if self._live.is_started:
             self._live.update(Group(self._bar(now), _counts(now)), refresh=True)
-        elif (pauses or waits) and not self._quiet:
+        elif (pauses or waits or is_due) and not self._quiet:
+            self._printed = monotonic()
+            self._printed_ended = now.ended
             self._console.print(status_line(now), soft_wrap=True)
 
     def _bar(self, now: SwarmStatus) -> Table:
@@ -322,7 +332,8 @@ def status_line(now: SwarmStatus) -> str:
     if now.states.get(Ending.NO_EFFECT):
         parts.append(f"see the agent's answers with 'countermand swarm report {now.batch.id}'")
     if why:
-        parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}'")
+        retry = " --retry-failed" if now.stopped else ""
+        parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}{retry}'")
     return ", ".join(parts)
 
 

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { STATES, title } from "./words.js";
 
-const ENDINGS = ["committed", "compensated", "partly_compensated", "needs_attention"];
+const ENDINGS = ["committed", "kept", "compensated", "partly_compensated", "needs_attention"];
 const HOUR = 3_600_000;
 
 /** The charts of an overview; nothing while there are no orders. */

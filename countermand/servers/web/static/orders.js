@@ -7,7 +7,7 @@ import { charts } from "./charts.js";
 import { h, icon } from "./dom.js";
 import { STATES, badge, moment, sagaLink } from "./words.js";
 
-const TILES = ["open", "committed", "compensating", "compensated", "partly_compensated", "needs_attention"];
+const TILES = ["open", "committed", "kept", "compensating", "compensated", "partly_compensated", "needs_attention"];
 
 /** The search in the page's address. */
 function search() {

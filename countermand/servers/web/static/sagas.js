@@ -79,7 +79,7 @@ function actions(shown) {
   if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
   if (!may("operate")) return null;
   const undoable = shown.steps.filter((step) => step.effect === "compensable" && step.outcome !== "refused");
-  if (shown.state !== "committed" || !undoable.length) return null;
+  if (!["committed", "kept"].includes(shown.state) || !undoable.length) return null;
   const kept = shown.steps.filter((step) => step.effect === "irreversible" && step.outcome !== "refused");
   const revoke = async (event) => {
     event.preventDefault();

@@ -7,7 +7,7 @@ import { h } from "./dom.js";
 import { upload } from "./upload.js";
 import { STATES, badge, count, moment, title } from "./words.js";
 
-const ORDER = ["committed", "no_effect", "compensating", "compensated", "needs_attention"];
+const ORDER = ["committed", "kept", "no_effect", "compensating", "compensated", "needs_attention"];
 
 export const swarms = {
   title: () => "Batches",

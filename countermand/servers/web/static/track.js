@@ -37,7 +37,7 @@ export function track(saga) {
       step === pivot && h("li", { class: "pivot", "data-key": "pivot" }, h("span", null, "Point of no return")),
       row(step, back, reached, saga),
     ]),
-    back
+    back || saga.cause?.kept
       ? h("li", { class: "turn", "data-key": "turn" }, h("p", null, cause(saga)))
       : saga.state === "committed" &&
           h("li", { class: "end", "data-key": "end" }, h("p", null, icon("check"), "Committed")),
@@ -45,6 +45,7 @@ export function track(saga) {
 }
 
 function cause(saga) {
+  if (saga.cause?.kept) return [h("strong", null, "Not completed, finished calls kept: "), saga.cause.message];
   const word = saga.cause?.kind === "revoked" ? "Revoked: " : "Turned back: ";
   if (saga.cause) return [h("strong", null, word), saga.cause.message];
   return "Turned back";

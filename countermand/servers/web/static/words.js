@@ -6,6 +6,7 @@ export const STATES = {
   open: ["Running", "do", "arrow"],
   compensating: ["Rolling back", "undo", "back"],
   committed: ["Committed", "good", "check"],
+  kept: ["Failed, kept", "undo", "alert"],
   no_effect: ["Nothing changed", "calm", "check"],
   compensated: ["Rolled back", "undo", "back"],
   partly_compensated: ["Partly undone", "calm", "back"],

@@ -1,0 +1,75 @@
+# LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""``approvals="text"``, in a chat that shows an interrupt's value, and resumes it with whatever its user writes."""
+
+import uuid
+from typing import Any
+
+import pytest
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from countermand import Countermand, compensable
+from tests.support.own_graphs import GO, THREAD, Desk
+
+
+def say(agent: Any, text: str) -> str:
+    """What such a server does with a message."""
+    is_interrupted = any(task.interrupts for task in agent.get_state(THREAD).tasks)
+    result = agent.invoke(Command(resume=text) if is_interrupted else {"messages": [text]}, THREAD)
+    return result["__interrupt__"][0].value if "__interrupt__" in result else result["messages"][-1].text
+
+
+def test_only_a_plain_yes_approves(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), approvals="text")
+
+    question = say(agent, "go")
+    asked_again = {say(agent, text) for text in ("what does it cost?", "yes, if it is free", "", "not yes")}
+
+    assert question == "May I call book(what='seat')? Please answer yes or no."
+    assert (asked_again, desk.made) == ({question}, [])
+    assert (say(agent, " Yes! "), desk.booked) == ("Done.", ["seat"])
+
+
+def test_parallel_calls_ask_one_after_the_other(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+    plain = desk.agent("book:seat book:room book:taxi", checkpointer=InMemorySaver())
+    agent = sagas.wrap(plain, approvals="text", rollback="on_error")
+
+    shown = say(agent, "go")
+    asked: list[str] = []
+    while shown != "Done.":
+        asked.append(shown)
+        shown = say(agent, "no" if "room" in shown else "yes")
+
+    assert (len(asked), len(set(asked)), desk.booked) == (3, 3, ["seat", "taxi"])
+
+
+@pytest.mark.parametrize("catches", [False, True])
+@pytest.mark.parametrize("has_own_thread", [False, True])
+def test_the_question_of_a_subagent_reaches_the_chat(sagas: Countermand, has_own_thread: bool, catches: bool) -> None:
+    desk = Desk()
+    asking = Desk()
+    pay = compensable(undo=asking.cancel, approval="always")(asking.reserve)
+    subagent = desk.agent(
+        "book:seat", "reserve:fare", tools=[pay], checkpointer=InMemorySaver() if has_own_thread else None
+    )
+
+    @tool
+    def delegate() -> str:
+        """Ask a subagent."""
+        own_thread = {"configurable": {"thread_id": uuid.uuid4().hex}} if has_own_thread else None
+        try:
+            return subagent.invoke(GO, own_thread)["messages"][-1].text
+        except Exception:
+            if not catches:
+                raise
+            return "The subagent has failed."
+
+    agent = sagas.wrap(desk.agent("delegate:", tools=[delegate], checkpointer=InMemorySaver()), approvals="text")
+
+    assert "reserve(what='fare')" in say(agent, "go")
+    assert (say(agent, "yes"), desk.made, asking.booked) == ("Done.", ["seat"], ["fare"])
+    assert agent.get_state(THREAD).values["messages"][-2].text == "Done."
