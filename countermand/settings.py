@@ -214,7 +214,7 @@ class Settings(BaseSettings):
     )
     test_server: bool = Field(
         default=False,
-        description="The servers are only for tests, and have no TLS or API key. Under pytest, no others are used.",
+        description="The servers are only for tests, and have no TLS or API key. Tests may then use them.",
     )
     namespace: str = Field(default="production-transactions", description="Temporal namespace.")
     task_queue: str = Field(default="agent-saga-queue", description="Task queue of sagas, sessions and tools.")

@@ -9,6 +9,7 @@ from temporalio.client import Client
 from countermand.agents.calls.caller import Caller, CallerLeft
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.remote import RemoteSaga
+from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.history.runs import read_closed
 from countermand.saga.history.steps import RecordedStep
@@ -22,6 +23,7 @@ from countermand.saga.model.reports import (
     SagaReport,
     SagaState,
     StepReport,
+    keeps_calls,
     was_revoked,
 )
 from countermand.saga.model.tool import AnyTool
@@ -121,6 +123,20 @@ async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Ca
 def rest_of(saga_id: str) -> str:
     """The id of the saga that continues the run of one which has stopped after its pivot."""
     return f"{saga_id}-rest"
+
+
+def continuation_of(saga_id: str) -> str:
+    """The id of the saga that continues the run of a kept one. It may end before any checkpoint has its id."""
+    return f"{RUN}{digest(saga_id)[-32:]}"
+
+
+async def latest_report(client: Client, saga_id: str) -> SagaReport:
+    """Read the report of a run: that of its saga, or of the last one that has continued it. Raises ``SagaNotFound``."""
+    report = await report_of_run(client, saga_id)
+    with suppress(SagaNotFound):
+        while keeps_calls(report):
+            report = await report_of_run(client, continuation_of(report.id))
+    return report
 
 
 async def report_of_run(client: Client, saga_id: str) -> SagaReport:

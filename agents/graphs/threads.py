@@ -35,7 +35,7 @@ from countermand.agents.calls.langgraph_internals import (
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.repeats import report_of_run, rest_of
+from countermand.agents.calls.repeats import continuation_of, report_of_run, rest_of
 from countermand.agents.calls.step import is_for_pending
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.driven.messages import Ended, Progress
@@ -373,9 +373,8 @@ async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRepor
 
     Returns the sagas whose ends the thread has to learn of, and its updated stamp.
     """
-    last = await _continue_or_end(transaction, stamp)
+    ended = await _continue_or_end(transaction, stamp)
     client = await transaction.engine.client()
-    ended = [last] if last else []
     unsettled: list[str] = []
     for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in ended if is_unsettled(report))]):
         with suppress(SagaNotFound):
@@ -403,19 +402,26 @@ def is_unsettled(report: SagaReport) -> bool:
     return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
 
 
-async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> SagaReport | None:
-    """Continue the thread's saga if it waits for a message, or else end it and return its report."""
+async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaReport]:
+    """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
     remote = transaction.saga(stamp.saga)
     if stamp.may_stay_open and not transaction.remote.started:
         progress = await remote.resume()
         if progress is not None and progress.awaits_message:
             transaction.earlier = transaction.earlier.merged(stamp.earlier)
             await _adopt(transaction, remote, progress)
-            return None
+            return []
     cause = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
-    ended = await remote.end(cause)
-    transaction.earlier = transaction.earlier.merged(ended.session if ended else stamp.earlier)
-    return ended.report if ended else None
+    reports: list[SagaReport] = []
+    while ended := await remote.end(cause):
+        reports.append(ended.report)
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        if not keeps_calls(ended.report):
+            break
+        remote = transaction.saga(continuation_of(remote.id))
+    if not reports:
+        transaction.earlier = transaction.earlier.merged(stamp.earlier)
+    return reports
 
 
 async def resume(transaction: Transaction, origin: Origin) -> Stamp:
@@ -467,7 +473,8 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
     if report.state in LASTING and not _has_dropped_calls(progress):
         transaction.earlier = transaction.earlier.merged(ended.session)
-        return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
+        lasting = _within(origin, committed=tuple(dict.fromkeys((*stamp.committed, stamp.saga))))
+        return await _reuse_calls(transaction, lasting, progress, is_kept=report.state is SagaState.KEPT)
     if can_go_forward(report) and _has_made_all(progress):
         # With a derived id, runs that resume it at the same time share their calls.
         rest = transaction.saga(rest_of(stamp.saga))
@@ -495,7 +502,11 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
 async def _reuse_calls(transaction: Transaction, origin: Origin, progress: Progress, *, is_kept: bool) -> Stamp:
     """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
     stamp = origin.stamp
+    continuation = transaction.saga(continuation_of(stamp.saga))
+    if is_kept and await continuation.progress() is not None:
+        return await resume(transaction, _within(origin, saga=continuation.id))
     if is_kept and not origin.is_named:
+        transaction.remote = transaction.remote if transaction.remote.started else continuation
         transaction.memo.continue_kept(progress, stamp.saga)
         transaction.memo.unfinished.dismiss_waiting(stamp.run)
     else:
@@ -503,14 +514,14 @@ async def _reuse_calls(transaction: Transaction, origin: Origin, progress: Progr
     if stamp.finishes:
         # Its process may have died between the two commits.
         await transaction.saga(stamp.finishes).finish_by(stamp.saga)
-    return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
+    return stamp
 
 
 def _is_intact(stopped: SagaReport) -> bool:
     return stopped.state is SagaState.COMMITTED or can_go_forward(stopped)
 
 
-def _within(origin: Origin, **sagas: str) -> Origin:
+def _within(origin: Origin, **sagas: object) -> Origin:
     return replace(origin, stamp=origin.stamp.model_copy(update=sagas))
 
 
@@ -539,10 +550,13 @@ async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progres
 def _precedes_calls(origin: Origin, progress: Progress) -> bool:
     """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
     # A checkpoint also holds the results of the next superstep's finished tasks.
+    memo = CallMemo.of(progress)
+    if memo.continues_kept:
+        return False
     later = (
         entry.position
         and entry.position[0].graph == origin.stamp.run
         and entry.position[0].step > origin.step + 1 + origin.edits
-        for entry in CallMemo.of(progress).entries
+        for entry in memo.entries
     )
     return progress.ended is not None and progress.ended.report.state is SagaState.COMPENSATED and all(later)

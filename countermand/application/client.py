@@ -23,7 +23,7 @@ from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blo
 from countermand.agents.calls.engine import ToolActivities
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.recorder import Recorder
-from countermand.agents.calls.repeats import report_of_run
+from countermand.agents.calls.repeats import latest_report, report_of_run
 from countermand.agents.calls.transaction import (
     Check,
     OnFork,
@@ -588,7 +588,7 @@ class Countermand:
         origin = await thread.origin(caller)
         with suppress(SagaNotFound):
             saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
-            return await report_of_run(await self._running_engine().client(), saga_id) if saga_id else None
+            return await latest_report(await self._running_engine().client(), saga_id) if saga_id else None
         return None
 
     def _running_engine(self) -> ApplicationEngine:

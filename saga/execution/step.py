@@ -354,7 +354,9 @@ class Step:
     def reported_outcome(self) -> Outcome | None:
         """The outcome for a report. A refusal that was only presumed is certain once a precautionary undo has run."""
         was_refused = self.failure is not None and self.failure.kind is CauseKind.REFUSED
-        if was_refused and self.settled and not (self.partly_done or self.verified):
+        # A call that was partly done has a result, or else a probe has seen its effect.
+        has_had_effect = self.result is not None or self.verified
+        if was_refused and self.settled and not has_had_effect:
             return Outcome.REFUSED
         return self.outcome
 

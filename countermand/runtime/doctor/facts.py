@@ -84,6 +84,9 @@ _NOT_SETTINGS = {
     "MODEL_WINDOW": Variable(
         default="by the model's profile", purpose="The tokens that a request to a model may have."
     ),
+    "TEST_FOLDER": Variable(
+        default="", purpose="Set by the pytest plugin: use only embedded servers in this folder, whatever else is set."
+    ),
     "MODEL_FOLDER": Variable(default="", purpose="A folder whose scripts every workflow may use as models."),
     "ALLOW_MODEL_REQUESTS": Variable(default="`1`", purpose="`0` blocks requests to real models."),
     "DEBUG": Variable(default="", purpose="`1` shows the traceback of unexpected errors."),
