@@ -42,6 +42,7 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - docs/guides/own-graph.md
+      - docs/guides/chat-servers.md
       - docs/guides/served-graphs.md
       - docs/guides/not-twice.md
       - docs/guides/agent-server.md

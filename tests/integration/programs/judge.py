@@ -225,7 +225,9 @@ class _Trial:
             )
             return Outcome.KEPT
         if state is SagaState.OPEN and ending.error is None:
-            self._check_effects(wanted - _queued(intended), ending)
+            # The calls of a node whose handler has done other work may stay, which the saga reports at its end.
+            if self._case.user.rollback == "on_refusal" or not self._world.gave_up_work:
+                self._check_effects(wanted - _queued(intended), ending)
             self._open_message = message
             self._open_receipts = self._world.receipts if ending.receipts is None else {*ending.receipts}
             return Outcome.COMMITTED
