@@ -1,4 +1,3 @@
-from countermand.agents.graphs.builtin_tools import abort_transaction as abort_transaction
 from countermand.agents.graphs.builtin_tools import plan_script_tool as plan_script_tool
 from countermand.agents.graphs.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.graphs.builtin_tools import run_script as run_script

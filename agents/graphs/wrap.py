@@ -85,7 +85,7 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
     if not issubclass(kind, Pregel):
         if issubclass(kind, _MISTAKES):
             raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {kind.__name__}: call compile()")
-        # It stands in for a graph in a test. A declared tool that it calls raises ``NoTransaction``.
+        # This is a test's mock of a graph. A declared tool that it calls raises ``NoTransaction``.
         return graph
     if wrapping_of(graph):
         raise ValueError(f"the graph {graph.name!r} is already wrapped: wrap the original")

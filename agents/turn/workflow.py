@@ -16,6 +16,7 @@ from temporalio.exceptions import ActivityError, ApplicationError, CancelledErro
 from typing_extensions import override
 
 from countermand.agents.context.messages import Message
+from countermand.agents.context.store import EXPIRED
 from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult, describe_rollback, report_waits
 from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
@@ -206,7 +207,7 @@ class GraphTurn(ApplicationSaga):
             except ActivityError as error:
                 losses += 1
                 if losses == MAX_LOSSES or _is_final(error):
-                    self._give_up(for_developer("the graph could not be run", as_one_line(str(error.cause))))
+                    self._give_up(_why_not_run(error))
                     return
                 run = await self._after_loss(run, error, losses)
             else:
@@ -319,6 +320,14 @@ def _is_final(error: ActivityError) -> bool:
     """Whether a run was cancelled, or has failed in a way that another would too."""
     cause = error.cause
     return isinstance(cause, CancelledError) or (isinstance(cause, ApplicationError) and cause.non_retryable)
+
+
+def _why_not_run(error: ActivityError) -> str:
+    """Why a graph could not be run. Only an expired conversation is something that a customer can act on."""
+    cause = error.cause
+    if isinstance(cause, ApplicationError) and cause.message == EXPIRED:
+        return EXPIRED
+    return for_developer("the graph could not be run", as_one_line(str(cause)))
 
 
 def _as_review(decision: ClosedApproval) -> JsonObject:
