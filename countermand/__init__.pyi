@@ -14,6 +14,7 @@ from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack
 from countermand.saga.model.errors import ToolRefused as ToolRefused
 from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
+from countermand.saga.model.errors import UndoConflict as UndoConflict
 from countermand.saga.model.options import Cost as Cost
 from countermand.saga.model.options import Execution as Execution
 from countermand.saga.model.options import Guarantees as Guarantees
@@ -42,3 +43,4 @@ from countermand.settings import Settings as Settings
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only
+from countermand.tools.decorator import restorable as restorable

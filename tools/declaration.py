@@ -1,7 +1,7 @@
 """Applies a declaration to a tool: its options, and its undo, probe and price, with the checks that they need."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Sized
+from collections.abc import Awaitable, Callable, Collection, Sequence, Sized
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, time
@@ -9,7 +9,7 @@ from decimal import Decimal
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
-from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime, RootModel
+from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
 
 from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
@@ -30,7 +30,8 @@ from countermand.saga.model.types import (
 )
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
 from countermand.tools.errors import ErrorRules, Refusals
-from countermand.tools.functions import Callback, Function
+from countermand.tools.functions import Callback, Function, arguments_of, defaults_of, field_of, values_for
+from countermand.tools.restoring import Access, lock_of, with_guarded_undo, with_restore
 from countermand.tools.results import Results, failure_in, finished, held_result
 
 _LINKS = frozenset({"url", "urls", "uri"})
@@ -198,7 +199,8 @@ def _with_owns(tool: Tool[ArgsT, ResultT], callbacks: dict[str, Callback]) -> To
 class Declaration:
     """The arguments of a decorator; see ``compensable``.
 
-    ``forwards``: the tool only passes its calls on to a server, as an MCP tool does.
+    ``access``: how it reads and writes its object. ``forwards``: the tool only passes its calls on to a server, as an
+    MCP tool does.
     """
 
     effect: Effect
@@ -213,6 +215,12 @@ class Declaration:
     refused_if: Callable[[Any], object] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
+    access: Access | None = None
+
+    @property
+    def can_look_up(self) -> bool:
+        """Whether a call without an answer can be looked up, by a probe or by its object's value."""
+        return self.probe is not None or (self.access is not None and self.access.write is not None)
 
     def error_rules(self, already_handled: BaseException | None = None) -> ErrorRules:
         """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
@@ -220,7 +228,7 @@ class Declaration:
             refusals=self.refusals,
             guarantees=self.guarantees or Guarantees(),
             is_read=self.effect is Effect.READ,
-            has_probe=self.probe is not None,
+            has_probe=self.can_look_up,
             forwards=self.forwards,
             already_handled=already_handled,
         )
@@ -238,7 +246,7 @@ class Declaration:
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
     tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
-    arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
+    arguments = defaults_of(bare.args).keys() - {"args", "call", "result"}
     offered = {"args", *arguments, *_CONTEXT}
     if not set(declared.alternatives) <= arguments:
         names = ", ".join(sorted(arguments))
@@ -277,35 +285,19 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     if isinstance(cost, Cost):
         price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
         cost = replace(cost, price=_price(price))
-    tool = with_options(tool, cost, declared.guarantees or Guarantees(), declared.options)
+    options = declared.options
+    if declared.access is not None and declared.undo is None:
+        tool = with_restore(tool, declared.access)
+        options = ToolOptions(locks=lock_of(bare, declared.access)) | options
+        by_key = False
+    tool = with_options(tool, cost, declared.guarantees or Guarantees(), options)
     if tool.guarantees.rejects_late_calls and not by_key:
         raise ToolDeclarationError(
             f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
             "no result: let the undo take 'key' or 'call', and annotate its 'result' with '| None'"
         )
-    return replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
-
-
-def arguments_of(args: BaseModel) -> dict[str, object]:
-    """A call's arguments by name."""
-    return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
-
-
-def _defaults(model: type[BaseModel]) -> Mapping[str, object]:
-    """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
-    if not issubclass(model, RootModel):
-        return dict.fromkeys(model.model_fields)
-    fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})
-    return {name: field.get("default") if isinstance(field, dict) else None for name, field in fields.items()}
-
-
-def _values(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
-    """Return the values that a callback can request by name. An argument ``key`` or ``principal`` takes priority."""
-    values = {**_defaults(type(args)), **arguments_of(args), "args": args, "call": call}
-    if call is None:
-        return values
-    values = {"reference": call.reference, "undo_reference": call.undo_reference, **values}
-    return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
+    tool = replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
+    return with_guarded_undo(tool, declared.access, results) if declared.access and declared.undo else tool
 
 
 def _takes_none(undo: Callback) -> bool:
@@ -347,8 +339,8 @@ def _undo(
             # An undo that takes None as its result can do without it.
             with suppress(*() if needs_result else (ToolError,)):
                 result = results.restore(recorded)
-        fields = {name: _field(result, name) for name in from_result - {"result"}}
-        returned = await callback({**_values(args, call), **fields, "result": result})
+        fields = {name: field_of(result, name) for name in from_result - {"result"}}
+        returned = await callback({**values_for(args, call), **fields, "result": result})
         return _as_undone(finished(returned), args, effect_is_known=recorded is not None)
 
     # Whoever approves a call reads what its undo does.
@@ -368,13 +360,9 @@ def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> U
     return returned if isinstance(returned, Undone) else Undone(effective=returned is not False)
 
 
-def _field(result: object, name: str) -> object:
-    return cast("Mapping[str, object]", result)[name] if isinstance(result, Mapping) else getattr(result, name)
-
-
 def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseModel], Awaitable[Probed[BaseModel]]]:
     async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-        values = _values(args, call)
+        values = values_for(args, call)
         if callback.needs == {"reference"} and values["reference"] is None:
             # The answer with the reference was lost, and finding nothing under None proves nothing.
             return Probed(ProbeAnswer.UNKNOWN)
@@ -397,6 +385,6 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
 
 def _price(callback: Callback) -> Callable[[BaseModel], Awaitable[Money]]:
     async def price(args: BaseModel) -> Money:
-        return Money.model_validate(await callback(_values(args)))
+        return Money.model_validate(await callback(values_for(args)))
 
     return price

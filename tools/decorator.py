@@ -1,4 +1,4 @@
-"""``@compensable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
+"""``@compensable``, ``@restorable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
 
 import inspect
 import sys
@@ -17,6 +17,7 @@ from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.errors import Refusals
 from countermand.tools.functions import Function, call_tool_function, hints_of
+from countermand.tools.restoring import Access
 from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
@@ -92,6 +93,8 @@ def compensable(
     *,
     undo: "Function | BaseTool",
     probe: Function | None = None,
+    read: "Function | BaseTool | None" = None,
+    fields: Collection[str] | None = None,
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
@@ -115,6 +118,9 @@ def compensable(
         probe: Looks up a call that gave no answer, with parameters like the undo's. It returns the call's result, None
             if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's. An
             undo counts only once the probe no longer finds the effect.
+        read: Returns the object that the call has created, or None if it is gone; with parameters like the undo's. The
+            undo then runs only if nobody has changed that object since the call. Otherwise it is a conflict.
+        fields: The fields of that object that are compared; by default all.
         guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
             ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
@@ -142,25 +148,126 @@ def compensable(
         def book_flight(city: str) -> dict:
             return {"booking_id": airline.book(city)}
     """
-    if hasattr(undo, "tool_call_schema"):
-        from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``
-
-        undo = as_function(cast("BaseTool", undo))
+    if fields is not None and read is None:
+        raise ToolDeclarationError("fields= names the fields of what read= returns: pass read= too")
     return Decorator(
         Declaration(
-            Effect.COMPENSABLE,
-            options,
-            cast("Function", undo),
-            probe,
-            guarantees,
-            cost,
-            refusals,
-            interrupts_first,
-            alternatives,
-            refused_if,
-            record,
+            effect=Effect.COMPENSABLE,
+            options=options,
+            undo=_as_function(undo),
+            probe=probe,
+            guarantees=guarantees,
+            cost=cost,
+            refusals=refusals,
+            interrupts_first=interrupts_first,
+            alternatives=alternatives,
+            refused_if=refused_if,
+            record=record,
+            access=None if read is None else Access(read=_as_reader(read), fields=fields),
         )
     )
+
+
+def restorable(
+    *,
+    read: "Function | BaseTool",
+    write: "Function | BaseTool",
+    delete: "Function | BaseTool | None" = None,
+    fields: Collection[str] | None = None,
+    sets: Function | None = None,
+    version: str | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost | Literal["free"] | None = None,
+    refusals: Refusals | None = None,
+    interrupts_first: bool = False,
+    alternatives: Collection[str] = (),
+    refused_if: Callable[[Any], object] | None = None,
+    **options: Unpack[ToolOptions],
+) -> Decorator:
+    """Declare a tool that updates an object. It needs no undo and no probe. See ``compensable`` for the other options.
+
+    The saga reads the object before and after the call. Its undo restores the fields that the call has changed, and
+    reads them back. A field that somebody else has changed since is a conflict: it is left alone, and reported.
+
+    The functions may be sync or async, or LangChain tools such as an MCP server's. Their parameters name what they
+    need: any argument of the call, ``principal``, or ``call``.
+
+    Args:
+        read: Returns the object's current value as JSON, or None if it does not exist. The arguments that it takes
+            also name the lock by which sagas take turns, unless you pass ``locks=``.
+        write: Sets the fields in its parameter ``value``, and no others. A tool gets each field as an argument.
+        delete: Deletes the object. Without it, a call is refused if its object does not exist yet.
+        fields: The fields that are compared and restored; by default all. Leave out those that the provider sets
+            itself, such as ``updated_at``.
+        sets: Returns the fields that a call sets, with their new values as ``read`` shows them. No other change is
+            then taken for the call's. By default these are the call's arguments that are named after fields.
+        version: The field with the object's version or ETag. ``write`` and ``delete`` get it as ``version``, and must
+            raise if the provider has a newer one. The undo then overwrites no change that comes while it runs.
+        guarantees: What the provider promises.
+        cost: The price, or ``"free"``.
+        refusals: The errors that mean "no effect".
+        interrupts_first: It has no effect before its last ``interrupt()``.
+        alternatives: The arguments in which a later call may differ from a refused one that it replaces.
+        refused_if: Returns True for a result that means "no effect".
+        options: See ``ToolOptions``.
+
+    Returns:
+        A decorator. Put it above ``@tool``.
+
+    Raises:
+        ToolDeclarationError: A function asks for something that it can't get; the message says what.
+
+    Example::
+
+        seats = {"1A": {"passenger": "Ada"}}
+
+
+        @restorable(read=lambda seat: seats.get(seat), write=lambda seat, value: seats[seat].update(value))
+        def assign_seat(seat: str, passenger: str) -> None:
+            seats[seat]["passenger"] = passenger
+    """
+    reader = _as_reader(read)
+    if hasattr(write, "tool_call_schema"):
+        from countermand.tools.langchain.saga_tool import as_writer  # noqa: PLC0415 - as in ``Decorator``
+
+        write = as_writer(cast("BaseTool", write), reader, version)
+    access = Access(
+        read=reader,
+        write=cast("Function", write),
+        delete=None if delete is None else _as_function(delete),
+        fields=fields,
+        sets=sets,
+        version=version,
+    )
+    return Decorator(
+        Declaration(
+            effect=Effect.COMPENSABLE,
+            options=options,
+            guarantees=guarantees,
+            cost=cost,
+            refusals=refusals,
+            interrupts_first=interrupts_first,
+            alternatives=alternatives,
+            refused_if=refused_if,
+            access=access,
+        )
+    )
+
+
+def _as_function(given: "Function | BaseTool") -> Function:
+    if not hasattr(given, "tool_call_schema"):
+        return cast("Function", given)
+    from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``
+
+    return as_function(cast("BaseTool", given))
+
+
+def _as_reader(given: "Function | BaseTool") -> Function:
+    if not hasattr(given, "tool_call_schema"):
+        return cast("Function", given)
+    from countermand.tools.langchain.saga_tool import as_reader  # noqa: PLC0415 - as in ``Decorator``
+
+    return as_reader(cast("BaseTool", given))
 
 
 @overload

@@ -23,9 +23,10 @@ from langgraph.prebuilt import ToolRuntime
 from pydantic import AfterValidator, BaseModel, create_model
 
 from countermand._files import make_private_folder
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.options import Guarantees
-from countermand.saga.model.types import Undone
+from countermand.saga.model.types import StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.langchain.saga_tool import error_in, text_of
 
@@ -40,6 +41,7 @@ _CHANGES = {
     # The undo keeps this order, so the content always exists under one of the names.
     "move_file": (_SOURCE, _TARGET),
 }
+_NO_FILE = "not a regular file"
 _MAX_BYTES, _DAY, _SPARE_DAYS = 100_000_000, 86_400, 30
 
 
@@ -191,23 +193,37 @@ def _save_copies(folder: Path, paths: Sequence[Path]) -> _Record:
     return _Record().save(folder, phase="started", before=before, folders=folders)
 
 
-def restore_files(key: str, result: object) -> Undone:
+def restore_files(call: StepContext, result: object) -> Undone:
     """Restore the files as they were before the call, unless somebody has changed them since."""
-    with _opened(key) as (folder, record):
+    with _opened(call.step_key) as (folder, record):
         if record.phase == "new" and result is not None:
             raise ToolRefused(f"the call's copies are not in {folder}: they have expired, or are on another machine")
-        _restore(folder, record)
+        _restore(folder, record, call.overwrite)
         return Undone(effective=record.phase not in {"new", "closed"})
 
 
-def _restore(folder: Path, record: _Record) -> None:
+def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> None:
     now = record.now()
     stale = [path for path in now if now[path] != record.before[path]]
     # After a crash, some files may be restored already. Without ``after``, any difference may be a person's work.
-    for path in stale if record.phase == "undoing" or not stale else now:
-        if now[path] != record.after.get(path) or (path in stale and not path.parent.is_dir()):
+    compared = stale if record.phase == "undoing" or not stale else now
+    without_folder = [path for path in stale if not path.parent.is_dir()]
+    if changed := [path for path in compared if now[path] != record.after.get(path) or path in without_folder]:
+        conflict = Conflict.of(
+            [
+                Difference(
+                    name=str(path),
+                    old=record.before[path] or None,
+                    ours=record.after.get(path) or None,
+                    current=now[path] or None,
+                )
+                for path in changed
+            ],
+            can_be_overwritten=not without_folder and _NO_FILE not in now.values(),
+        )
+        if overwrite is None or overwrite != conflict.fingerprint:
             why = "has changed since the call" if record.after else "may have changed since the call was cut off"
-            raise ToolRefused(f"conflict: {path} {why}, so nothing was restored; the copies are in {folder}")
+            raise UndoConflict(f"{changed[0]} {why}, so nothing was restored; the copies are in {folder}", conflict)
     if stale:
         record.save(folder, phase="undoing")
     for number, path in enumerate(record.before):
@@ -240,7 +256,7 @@ def _find(key: str) -> str | None:
 def _state_of(path: Path) -> str:
     """The mode, owner and hash of a file; empty if there is none."""
     if os.path.realpath(path) != str(path) or (path.exists() and not path.is_file()):
-        return "not a regular file"
+        return _NO_FILE
     if not path.exists():
         return ""
     with path.open("rb") as file:

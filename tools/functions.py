@@ -5,11 +5,14 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Self, get_type_hints
+from typing import Self, cast, get_type_hints
+
+from pydantic import BaseModel, RootModel
 
 from countermand.saga.execution.attempts import call_in_thread, in_thread
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.types import StepContext
+from countermand.saga.model.ids import KEY, ORIGINAL_KEY
+from countermand.saga.model.types import JsonObject, StepContext
 
 Function = Callable[..., object]
 
@@ -78,3 +81,33 @@ class Callback:
     async def __call__(self, values: Mapping[str, object]) -> object:
         """Call it with the values that it asks for."""
         return await call_function(self.function, **{name: values[source] for name, source in self.sources.items()})
+
+
+# The values that a callback can ask for.
+
+
+def arguments_of(args: BaseModel) -> dict[str, object]:
+    """A call's arguments by name."""
+    return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
+
+
+def defaults_of(model: type[BaseModel]) -> Mapping[str, object]:
+    """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
+    if not issubclass(model, RootModel):
+        return dict.fromkeys(model.model_fields)
+    fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})
+    return {name: field.get("default") if isinstance(field, dict) else None for name, field in fields.items()}
+
+
+def values_for(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
+    """Return the values that a callback can request by name. An argument ``key`` or ``principal`` takes priority."""
+    values = {**defaults_of(type(args)), **arguments_of(args), "args": args, "call": call}
+    if call is None:
+        return values
+    values = {"reference": call.reference, "undo_reference": call.undo_reference, **values}
+    return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
+
+
+def field_of(result: object, name: str) -> object:
+    """A field of a call's result, which may be a mapping."""
+    return cast("Mapping[str, object]", result)[name] if isinstance(result, Mapping) else getattr(result, name)

@@ -12,17 +12,22 @@ Many chat servers show an interrupt's value as text, and resume it with whatever
     May I call refund(order='A1')? This can't be undone. Please answer yes or no.
     > what does it cost?        approves nothing: the call asks again
     > yes                       approves this call
+
+A plain yes names no call, so a thread must never list another question than the one that it would answer. A run asks
+only one, and the next run takes that question off the thread before it begins.
 """
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal, Self, cast
 
 from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.langgraph_internals import names_interrupts, new_interrupt
+from countermand.agents.calls.positions import Position
+from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import NO_UNDO
@@ -97,9 +102,41 @@ class Answer(Frozen):
     decision: Verdict | Edit
 
 
+@dataclass
+class SpokenQuestion:
+    """The one approval that a run asks for in words, and the positions of the tasks that have raised it."""
+
+    interrupt: Interrupt
+    raised_at: list[Position] = field(default_factory=list[Position])
+
+    def raise_at(self, position: Position) -> tuple[Interrupt, ...]:
+        """The interrupts with which a call pauses its task.
+
+        A graph collects the interrupts of all its tasks, so only one of them may have the question. A task passes on
+        only one of the errors within it, so each of these must have the question.
+        """
+        if any(_are_in_parallel_tasks(position, earlier) for earlier in self.raised_at):
+            return ()
+        self.raised_at.append(position)
+        return (self.interrupt,)
+
+
+def _are_in_parallel_tasks(one: Position, other: Position) -> bool:
+    """Whether two positions first differ in their tasks within one graph."""
+    for own, theirs in zip(one, other, strict=False):
+        if own != theirs:
+            return own.graph == theirs.graph
+    return False
+
+
 def is_approval(interrupt: Interrupt) -> bool:
     """Whether an interrupt asks for an approval, and is not the application's own."""
     return interrupt.id.startswith(_ID_PREFIX)
+
+
+def is_in_words(interrupt: Interrupt) -> bool:
+    """Whether an interrupt asks for an approval that a plain yes can give."""
+    return is_approval(interrupt) and isinstance(interrupt.value, str)
 
 
 def interrupt_for(approval: ApprovalRequest) -> Interrupt:
@@ -115,9 +152,8 @@ def interrupt_for(approval: ApprovalRequest) -> Interrupt:
 
 def interrupt_in_words(approval: ApprovalRequest) -> Interrupt:
     """The interrupt that asks for an approval in sentences, which a customer may read."""
-    # With ``repr``, no argument can add lines that look like ours.
-    arguments = ", ".join(f"{name}={value!r}" for name, value in approval.args.items())
-    sentences = [f"May I call {approval.tool}({arguments})?", *_warnings(approval)]
+    # In its ``repr``, no argument can add lines that look like ours.
+    sentences = [f"May I call {approval.tool}({in_words(approval.args)})?", *_warnings(approval)]
     if approval.undo == NO_UNDO:
         sentences.append("This can't be undone.")
     if approval.requester:
@@ -131,10 +167,12 @@ def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command
     """Name the interrupt that a command answers, if the command does not.
 
     Raises:
-        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any of them.
+        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any of them; or none.
     """
     if command.resume is None or names_interrupts(command):
         return command
+    if not pending:
+        raise ValueError("the run's question has been answered already: send a new message, or None to continue it")
     if len(pending) > 1:
         raise ValueError(
             f"the run waits for {len(pending)} answers: name the one that this is, as in "
@@ -155,7 +193,7 @@ def decisions_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> dict[
         if interrupt.id not in given:
             continue
         answer = given[interrupt.id]
-        if not (isinstance(interrupt.value, str) and isinstance(answer, str)):
+        if not (is_in_words(interrupt) and isinstance(answer, str)):
             (decisions[interrupt.id],) = Response.model_validate(answer).decisions
         elif verdict := _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold()):
             decisions[interrupt.id] = Verdict(type=verdict)
@@ -175,6 +213,8 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
     if approval.rule == REPEAT:
         sentences.append(f"An earlier call of {approval.tool} in this conversation remains in effect.")
     sentences += [f"{origin}." for origin in approval.origins]
+    if approval.current:
+        sentences.append(f"The current values are {in_words(approval.current)}.")
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")
     return sentences

@@ -48,6 +48,9 @@ NO_TASK = "00000000-0000-0000-0000-000000000000"
 NO_ANSWER = ((_RESUME, None),)
 """The task and the write with which a checkpoint loses the answer that was given without an interrupt's id."""
 
+LENIENT_RESUME = {"__pregel_strict_resume": False}
+"""The ``configurable`` with which LangGraph accepts the answer to an interrupt that a task has lost."""
+
 _TRIGGERS = ("branch:to:", "join:")
 """How the names of the channels begin that start a node. They end with the node's name."""
 
@@ -68,14 +71,21 @@ def new_interrupt(value: object, interrupt_id: str, schema: type[BaseModel]) -> 
 
 def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
     """The interrupts of a checkpoint's tasks, except those of the tasks that have finished since."""
-    writes = saved.pending_writes or []
-    finished = {task for task, channel, _ in writes if channel not in _NO_OUTPUT}
-    pending: list[Interrupt] = []
-    for task, channel, value in writes:
-        if channel == _INTERRUPT and task not in finished:
-            pending += value if isinstance(value, Sequence) else [value]
+    finished = {task for task, channel, _ in saved.pending_writes or [] if channel not in _NO_OUTPUT}
+    pending = [each for task, listed in interrupts_by_task(saved).items() if task not in finished for each in listed]
     # The interrupt of a ``@task`` is also that of the task that has called it.
     return tuple({interrupt.id: interrupt for interrupt in pending}.values())
+
+
+def interrupts_by_task(saved: CheckpointTuple) -> dict[str, tuple[Interrupt, ...]]:
+    """The interrupts that a checkpoint lists for each task, also for those that have finished since."""
+    written = [(task, value) for task, channel, value in saved.pending_writes or [] if channel == _INTERRUPT]
+    return {task: tuple(value) if isinstance(value, Sequence) else (value,) for task, value in written}
+
+
+def interrupt_writes(interrupts: tuple[Interrupt, ...]) -> Sequence[tuple[str, object]]:
+    """The writes that replace a task's interrupts. If a task is left with none, LangGraph 1.2 needs ids with answers."""
+    return ((_INTERRUPT, interrupts),)
 
 
 def is_result(cached: object) -> bool:

@@ -23,7 +23,15 @@ from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.calls.approvals import REPEAT, Edit, Question, Verdict, interrupt_for, interrupt_in_words
+from countermand.agents.calls.approvals import (
+    REPEAT,
+    Edit,
+    Question,
+    SpokenQuestion,
+    Verdict,
+    interrupt_for,
+    interrupt_in_words,
+)
 from countermand.agents.calls.caller import Caller, CallerLeft, Job
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
@@ -83,7 +91,7 @@ class Task:
         only_call: The tool for whose single call the task exists.
         outer: The execution within which it runs, if any.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
-        question: The approval in words for which a call within it waits.
+        pause: The interrupts of a call within it that waits for a yes or no; empty if another task has the question.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
         places: The places of its running calls among those of their message, by the LangChain runs of their tools.
@@ -95,7 +103,7 @@ class Task:
     messages: Sequence[object] = ()
     outer: "Task | None" = None
     has_failed: bool = False
-    question: Interrupt | None = None
+    pause: tuple[Interrupt, ...] | None = None
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
     places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
@@ -472,7 +480,7 @@ class StepCall:
         served, task_id = self._transaction.served, self._task.resumable_id
         can_pause = any(task.resumable_id for task in self._task.lineage())
         if self._transaction.options.approvals == "text" and can_pause and not served:
-            raise await self._suspension(self._question_in_words(approval))
+            raise await self._suspension(*self._question_in_words(approval))
         # A served run that stopped here would run its undeclared tools again.
         if task_id is None or (served and served.undeclared):
             await self._await_approval(approval, caller)
@@ -483,15 +491,17 @@ class StepCall:
             self._entry.question = Question.about(approval)
             raise await self._suspension(interrupt_for(approval))
 
-    def _question_in_words(self, approval: ApprovalRequest) -> Interrupt:
+    def _question_in_words(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
         """The one question of this run. A plain yes names no call, so the other calls ask when it has its answer."""
         own = interrupt_in_words(approval)
-        asked = self._transaction.asked_in_words.setdefault(self._task.position[0].graph, own)
-        if asked.id == own.id:
+        position = self._task.position
+        question = self._transaction.asked_in_words.setdefault(position[0].graph, SpokenQuestion(own))
+        if question.interrupt.id == own.id:
             self._entry.question = Question.about(approval)
+        interrupts = question.raise_at(position)
         for task in self._task.lineage():
-            task.question = asked
-        return asked
+            task.pause = task.pause or interrupts
+        return interrupts
 
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
         logger.warning(
@@ -519,13 +529,13 @@ class StepCall:
             transaction.check_open()
             pause = min(1.5 * pause, _LONGEST_PAUSE)
 
-    async def _suspension(self, interrupt: Interrupt) -> GraphInterrupt:
+    async def _suspension(self, *interrupts: Interrupt) -> GraphInterrupt:
         """Save the memo, and return the error that pauses the run.
 
         Unlike ``interrupt()``, it does not count among the task's questions, and takes none of their answers.
         """
         await self._transaction.save()
-        return GraphInterrupt((interrupt,))
+        return GraphInterrupt(interrupts)
 
     def _restored(self, recorded: JsonObject) -> object:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned

@@ -11,11 +11,10 @@ from typing import Any, Literal, Protocol, TypeVar, cast, get_args
 
 from langgraph.config import get_stream_writer
 from langgraph.runtime import Runtime, get_runtime
-from langgraph.types import Interrupt
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.calls.approvals import ApprovalForm
+from countermand.agents.calls.approvals import ApprovalForm, SpokenQuestion
 from countermand.agents.calls.caller import Caller, Work
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.graph_tools import GraphTools
@@ -216,7 +215,7 @@ class Transaction:
         self.unfinished: set[object] = set()
         self.threads: dict[object, Reader] = {}
         self.remains, self.decisions = Remains(), Decisions(engine)
-        self.asked_in_words: dict[str, Interrupt] = {}
+        self.asked_in_words: dict[str, SpokenQuestion] = {}
         self.key: str | None = None
         self.first: FirstOutcome | None = None
         self.answer: JsonObject = {}

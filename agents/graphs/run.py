@@ -18,11 +18,12 @@ from itertools import chain
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 
-from countermand.agents.calls.approvals import addressed, decisions_in, is_approval
+from countermand.agents.calls.approvals import addressed, decisions_in, is_approval, is_in_words
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
+    LENIENT_RESUME,
     awaited_nodes,
     interrupts,
     names_interrupts,
@@ -89,6 +90,7 @@ class Run:
         self._marks = Marks(self.thread) if self.thread else None
         self._since = ""
         self._was_paused = False
+        self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or self.thread))
         keeper = self.thread or self._served_thread
@@ -309,6 +311,7 @@ class Run:
             transaction.memo.paused.remove(root.name)
         pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
         if self._was_rejected(error):
+            await self._put_question_back(caller)
             await self._note_pause(caller)
             await self._mark_end(None, caller)
             return await self._finish(None, caller) if self.owns else None
@@ -486,7 +489,8 @@ class Run:
 
     async def _resume(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
-        if any(map(is_approval, origin.interrupts)):
+        has_withdrawn_question = not all(origin.listed.values())
+        if has_withdrawn_question or any(map(is_approval, origin.interrupts)):
             self.input = addressed(self.input, origin.interrupts) if isinstance(self.input, Command) else self.input
             if origin.keeps_answer:
                 # An approval does not replace that answer, so the task's next ``interrupt()`` would get it again.
@@ -502,7 +506,26 @@ class Run:
             await self.transaction.save()
         if names_interrupts(self.input):
             self.input = without_stale_answers(self.input, origin.interrupts)
+        await self._withdraw_question(thread, origin, caller)
         return stamp
+
+    async def _withdraw_question(self, thread: Thread, origin: Origin, caller: Caller) -> None:
+        """Take an approval in words off the thread. If it has no answer yet, its call asks again.
+
+        LangGraph lists an interrupt until its whole superstep has ended. A server would show "May I pay Ada?" again,
+        and its user's yes would go to the next question, about Bob. After a Stop, it would take any message for an
+        answer, and resume the run.
+        """
+        for task_id, listed in origin.listed.items():
+            if any(map(is_in_words, listed)):
+                await thread.set_interrupts(task_id, (), caller)
+                self._withdrawn[task_id] = listed
+                self._config = self._config | {"configurable": self._config.get("configurable", {}) | LENIENT_RESUME}
+
+    async def _put_question_back(self, caller: Caller) -> None:
+        if self.thread is not None:
+            for task_id, listed in self._withdrawn.items():
+                await self.thread.set_interrupts(task_id, listed, caller)
 
     async def _continue(self, origin: Origin, caller: Caller) -> Stamp:
         transaction, stamp = self.transaction, origin.stamp

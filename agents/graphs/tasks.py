@@ -421,9 +421,9 @@ class TaskWatcher(GraphCallbackHandler):
         Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
         never reaches the chat, and the tool reports a failed subagent. So its task is interrupted here instead.
         """
-        if execution.task.question is None or execution.task.is_left_over or not execution.graph.resumable:
+        if execution.task.pause is None or execution.task.is_left_over or not execution.graph.resumable:
             return
-        interrupt = GraphInterrupt((execution.task.question,))
+        interrupt = GraphInterrupt(execution.task.pause)
         execution.graph.interrupted = True
         self._note_pause(execution, interrupt)
         raise interrupt

@@ -29,6 +29,8 @@ from countermand.agents.calls.langgraph_internals import (
     Graph,
     has_failed_with,
     has_unaddressed_answer,
+    interrupt_writes,
+    interrupts_by_task,
     missing_nodes,
     pending_interrupts,
 )
@@ -127,6 +129,7 @@ class Origin:
         interrupts: Those of that checkpoint; or if it has none, those that an update has come after.
         was_turned_away: A task of that run has failed with ``Overloaded``.
         keeps_answer: It still has an earlier answer that was given without an interrupt's id.
+        listed: The interrupts that it lists, by the ids of their tasks. A task whose question was withdrawn has none.
     """
 
     stamp: Stamp
@@ -141,6 +144,7 @@ class Origin:
     interrupts: tuple[Interrupt, ...]
     was_turned_away: bool
     keeps_answer: bool
+    listed: dict[str, tuple[Interrupt, ...]]
 
 
 @dataclass
@@ -230,6 +234,7 @@ class Thread:
             interrupts=next(filter(None, newest_first), ()),
             was_turned_away=has_failed_with(line[0], Overloaded),
             keeps_answer=has_unaddressed_answer(line[0]),
+            listed=interrupts_by_task(line[0]),
         )
 
     async def read(self, at: RunnableConfig, caller: Caller) -> CheckpointTuple | None:
@@ -270,6 +275,11 @@ class Thread:
         """Remove the answer without an id from the checkpoint that the run starts from."""
         start = replace(self, checkpoint_id=self.start).config
         await caller.call(self.saver.put_writes, self.saver.aput_writes, start, NO_ANSWER, NO_TASK)
+
+    async def set_interrupts(self, task_id: str, interrupts: tuple[Interrupt, ...], caller: Caller) -> None:
+        """Replace the interrupts of a task in the checkpoint that the run starts from."""
+        start = replace(self, checkpoint_id=self.start).config
+        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, interrupt_writes(interrupts), task_id)
 
     async def state(self, caller: Caller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""

@@ -14,6 +14,7 @@ from functools import partial
 from types import CoroutineType, FunctionType, NoneType
 from typing import Any, Literal, TypeVar, cast
 
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.cache.base import BaseCache, FullKey, Namespace
 from langgraph.graph import StateGraph
@@ -150,7 +151,9 @@ class _Stream:
         self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
         mode = options.get("stream_mode") or graph.stream_mode
         self._modes: Iterable[str] = [mode] if isinstance(mode, str) else mode
-        self._names_modes, self._values = isinstance(mode, list), None
+        self._names_modes = isinstance(mode, list)
+        self._values: object = None
+        self._last_said: tuple[AIMessage, dict[str, object]] | None = None
         # A stream that a block has opened belongs to that block, even if it is read after the block's end.
         self._opened_in = _open(current_scope(config))
 
@@ -315,9 +318,21 @@ class _Stream:
             rolled_back.state = state
             raise finished.note_on(rolled_back) from own_error or finished.failure or (error and error.__cause__)
         added = added or closing_messages([], report, finished.notice)
-        yield from self._formatted("messages", (added[-1], {"langgraph_node": WRITER}))
+        yield from self._formatted("messages", self._as_said(added[-1]))
         yield from self._formatted("updates", {WRITER: {"messages": added}})
         yield from self._formatted("values", state or {"messages": added})
+
+    def _as_said(self, notice: BaseMessage) -> tuple[BaseMessage, dict[str, object]]:
+        """A notice for the ``messages`` stream, in the form of the model's last words.
+
+        Servers filter that stream by node, tag or class. One that has shown "Booked!" must show the notice too.
+        """
+        if self._last_said is None:
+            return notice, {"langgraph_node": WRITER}
+        said, metadata = self._last_said
+        if isinstance(said, AIMessageChunk):
+            notice = AIMessageChunk(f"\n\n{notice.text}", id=notice.id, additional_kwargs=notice.additional_kwargs)
+        return notice, metadata
 
     def _shown(self, caller: SyncCaller[Any]) -> Iterator[object]:
         with closing(caller.events()) as events:
@@ -345,13 +360,16 @@ class _Stream:
         return [(*labels, data) if labels else data]
 
     def _noted(self, chunk: Any) -> object:  # noqa: ANN401 - its form depends on the options
-        """Keep the outermost graph's last state, which a run that raises does not return."""
+        """Keep the outermost graph's last state, which a run that raises does not return, and its last words."""
         if self._options.get("version") == "v2":
             labels, data = (chunk["ns"], chunk["type"]), chunk["data"]
         else:
             *labels, data = chunk if self._names_modes or self._options.get("subgraphs") else (chunk,)
         if "values" in self._modes and all(label in ((), "values") for label in labels):
             self._values = data
+        is_message = "messages" in self._modes and (len(self._modes) == 1 or "messages" in labels)
+        if is_message and isinstance(data[0], AIMessage) and (data[0].text or self._last_said is None):
+            self._last_said = data
         return chunk
 
 

@@ -136,8 +136,10 @@ def _arguments_for(factory: Callable[..., object]) -> dict[str, object]:
             continue
         if "ServerRuntime" in str(parameter.annotation) or name == "runtime":
             arguments[name] = _ServerRuntime()
-        elif parameter.default is parameter.empty or name == "config":
+        elif name.endswith("config") or "RunnableConfig" in str(parameter.annotation):
             arguments[name] = {"configurable": {}}
+        elif parameter.default is parameter.empty:
+            raise TypeError(f"a factory gets only 'config' and 'runtime', not {name!r}: name a function that passes it")
     return arguments
 
 

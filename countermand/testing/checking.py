@@ -29,6 +29,7 @@ _FIXES = {
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
+    "erases": "{}: its undo erases a person's change: declare it restorable, or pass a read= that shows this change",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or pass it to sagas.add()",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
@@ -36,6 +37,7 @@ _FIXES = {
     Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
     Fault.KILL: "{}: its undo needs what only the calling process has: declare record=, or list it in undo_context=",
     Fault.FAILING_UNDO: "{}: its undo is not repeatable: make a second undo of the same call do nothing",
+    Fault.STALE_VERSION: "{}: the provider takes a write with an old version: send the version, or remove version=",
     Fault.REPEATED_REQUEST: "{}: send the idempotency_key to the provider, or declare Guarantees(idempotent=False)",
 }
 
@@ -107,6 +109,7 @@ async def acheck(
     *messages: object,
     state: Callable[[], object] | None = None,
     stage: Callable[[], object] | None = None,
+    edit: Callable[[], object] | None = None,
     faults: Collection[Fault] = tuple(Fault),
     context: object = None,
     progress: Callable[[Trial], None] = lambda _: None,
@@ -123,6 +126,7 @@ async def acheck(
         state: Returns what is in effect at the providers, such as their rows by id, without logs and cancelled rows.
             By default the tools' ``list_effects`` and probes are asked, which see only the effects with a step's key.
         stage: Prepares the providers before each run.
+        edit: Changes what the conversation has touched, as a person would. No undo may erase that. It needs ``state``.
         faults: The faults to inject.
         context: The graph's runtime context.
         progress: Gets each run when it has ended.
@@ -137,6 +141,8 @@ async def acheck(
     """
     if not messages or isinstance(subject, Countermand) != all(map(callable, messages)):
         raise TypeError("pass a graph and its messages, or a Countermand and functions that use it")
+    if edit is not None and state is None:
+        raise TypeError("edit= needs state=, which shows whether the person's change is still there")
     trials: list[Trial] = []
     with ExitStack() as resources:
         if isinstance(subject, Countermand):
@@ -144,7 +150,7 @@ async def acheck(
         else:
             is_chat = isinstance(subject, str) and isinstance(messages[0], str)
             sagas, graph = application_of(subject, resources, served=is_chat)
-        checker = _Checker(sagas, graph, messages, context, state, stage)
+        checker = _Checker(sagas, graph, messages, context, state, stage, edit)
         resources.enter_context(checker.answers.answering())
         async for trial in checker.trials(faults):
             trials.append(trial)
@@ -185,6 +191,7 @@ class _Checker:
     context: object
     state: Callable[[], object] | None
     stage: Callable[[], object] | None
+    edit: Callable[[], object] | None
     answers: RecordedAnswers = field(default_factory=RecordedAnswers)
     undeclared: set[str] = field(default_factory=set[str])
     broken: set[str] = field(default_factory=set[str])
@@ -207,6 +214,31 @@ class _Checker:
                 yield await self._with_fault(step, point)
         if Fault.OTHER_CUSTOMERS in faults:
             yield await self._beside_others()
+        # The person's change stays, so this comes last.
+        if Fault.EDITED_MEANWHILE in faults and self.edit is not None:
+            yield await self._with_edit()
+
+    async def _with_edit(self) -> Trial:
+        """Commit the conversation, let a person edit, and revoke. A conflict is no gap, but a lost edit is one."""
+        async with self._running(FaultPoint(Fault.EDITED_MEANWHILE)) as run:
+            saga_ids, why_not = await self._converse(run)
+            committed = await run.injector.state()
+            await result_of(self.edit)
+            edited = await run.injector.state()
+            await run.revoke(saga_ids)
+            after = await run.injector.state()
+        theirs = differing(committed, edited)
+        erased = theirs & differing(edited, after)
+        culprits = [write.tool.name for write in run.injector.writes if write.undo_changed & erased]
+        if why_not or not theirs:
+            fix = "the edit was not tried: let the conversation commit, and let edit= change what the state shows"
+            return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=(why_not or "no change",), fix=fix)
+        if erased:
+            fix = _FIXES["erases"].format(culprits[0]) if culprits else _FIXES["outside"]
+            remains = describe_changes(erased, edited, after)
+            return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=remains, verified=False, fix=fix)
+        left = tuple(f"step {write.call.step_no} is left to a person" for write, _ in run.left())
+        return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=left)
 
     async def _with_fault(self, step: str, point: FaultPoint) -> Trial:
         async with self._running(point) as run:
@@ -317,6 +349,8 @@ class _Checker:
         injector = run.injector
         if injector.doubled:
             yield _FIXES[Fault.REPEATED_REQUEST].format(injector.point.tool)
+        if injector.accepts_stale:
+            yield _FIXES[Fault.STALE_VERSION].format(injector.point.tool)
         yield from map(_FIXES["elsewhere"].format, injector.unknown_elsewhere)
         for write, residual in run.left():
             if residual.status is ResidualStatus.IN_DOUBT:

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.engine import ToolActivities
 from countermand.saga.execution.activities import activities_of, heartbeats
-from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
+from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
 from countermand.saga.model.options import EffectStatus
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import AnyTool
@@ -46,6 +46,8 @@ class Fault(StrEnum):
         KILL: The process dies after the call, so the undos get only what the saga has recorded.
         FAILING_UNDO: The undo takes effect but its answer is lost, so it is repeated.
         REPEATED_REQUEST: The provider gets the call twice with the same key. Only for idempotent tools.
+        STALE_VERSION: A write names a version that is no longer current. Only for tools with ``version=``.
+        EDITED_MEANWHILE: A person edits what the conversation has touched, before it is revoked. It needs ``edit=``.
         OTHER_CUSTOMERS: The same conversation commits three times, and the second is revoked first.
     """
 
@@ -56,10 +58,13 @@ class Fault(StrEnum):
     KILL = "kill"
     FAILING_UNDO = "failing undo"
     REPEATED_REQUEST = "repeated request"
+    STALE_VERSION = "stale version"
+    EDITED_MEANWHILE = "edited meanwhile"
     OTHER_CUSTOMERS = "other customers"
 
 
-FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in {Fault.NONE, Fault.OTHER_CUSTOMERS})
+_OF_WHOLE_RUNS = {Fault.NONE, Fault.EDITED_MEANWHILE, Fault.OTHER_CUSTOMERS}
+FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in _OF_WHOLE_RUNS)
 
 
 class FaultPoint(NamedTuple):
@@ -102,6 +107,8 @@ class Write:
         """Whether one of ``FAULTS_AT_A_WRITE`` can happen at this write."""
         if fault is Fault.REPEATED_REQUEST:
             return self.tool.guarantees.idempotent
+        if fault is Fault.STALE_VERSION:
+            return self.tool.tracking is not None and self.tool.tracking.write_stale is not None
         if fault is Fault.REFUSAL:
             # A queued call is sent after the commit, when a refusal can undo nothing.
             return not (self.is_irreversible and self.tool.outbox)
@@ -119,6 +126,7 @@ class FaultInjector(ToolInterceptor):
     Attributes:
         target: The write into which the fault was injected; None until then.
         doubled: What the second delivery of a repeated request has changed.
+        accepts_stale: Whether the provider has taken a write with an old version.
         unknown_elsewhere: The tools that no other process could find, after a kill.
     """
 
@@ -134,6 +142,7 @@ class FaultInjector(ToolInterceptor):
         self.writes: list[Write] = []
         self.target: Write | None = None
         self.doubled: list[str] = []
+        self.accepts_stale = False
         self.unknown_elsewhere: list[str] = []
         self._kept: list[Callable[[], None]] = []
         self._early_undo: asyncio.Task[object] | None = None
@@ -185,7 +194,8 @@ class FaultInjector(ToolInterceptor):
         if known := self._find(step.call):
             return known
         self._loop, earlier = asyncio.get_running_loop(), sum(write.tool.name == tool.name for write in self.writes)
-        self.writes.append(Write(tool, step.call, step.args, earlier, contextvars.copy_context()))
+        call = step.call.model_copy(update={"snapshot": step.snapshot})
+        self.writes.append(Write(tool, call, step.args, earlier, contextvars.copy_context()))
         tools, contexts = activities.used.get(saga_id, {}), activities.contexts.get(saga_id, {})
         self._kept.append(lambda: activities.used.update({saga_id: tools}))
         self._kept.append(lambda: activities.contexts.update({saga_id: contexts}))
@@ -193,6 +203,19 @@ class FaultInjector(ToolInterceptor):
 
     def _find(self, call: StepContext) -> Write | None:
         return next((write for write in self.writes if write.call.step_key == call.step_key), None)
+
+    async def _deliver_answered(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
+        """Deliver the target's call, and then any request that the fault adds to it."""
+        # Only this snapshot still has the version from before the call.
+        before = write.call
+        output = await self._deliver(write, run, write.changed)
+        write_stale = write.tool.tracking and write.tool.tracking.write_stale
+        if self.point.fault is Fault.STALE_VERSION and write_stale:
+            async with heartbeats():
+                self.accepts_stale = not await write_stale(before, load_recorded(write.tool.args, write.args))
+        if self.point.fault is Fault.REPEATED_REQUEST:
+            await self._deliver_again(write, run)
+        return output
 
     async def _call(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
         fault = self.point.fault
@@ -209,7 +232,9 @@ class FaultInjector(ToolInterceptor):
             raise failure(_INJECTED, REFUSED)
         if fault is Fault.LATE_REQUEST:
             # For the provider, an undo that is sent early is the same as a call that arrives late.
-            undo = UndoInput(tool=write.tool.name, call=write.undo_call, args=write.args, result=None)
+            undo = UndoInput(
+                tool=write.tool.name, call=write.undo_call, args=write.args, result=None, snapshot=write.call.snapshot
+            )
             self._early_undo = asyncio.create_task(activities_of([write.tool])[write.tool.undo_name or ""](undo))
             await asyncio.wait([self._early_undo])
         if fault in {Fault.LOST_ANSWER, Fault.LATE_REQUEST}:
@@ -219,9 +244,7 @@ class FaultInjector(ToolInterceptor):
                 # An application hands in a result that only Temporal has missed. A lost answer never reaches it.
                 handoff.only_evidence = None
             raise failure(_INJECTED, final=not write.is_irreversible)
-        output = await self._deliver(write, run, write.changed)
-        if fault is Fault.REPEATED_REQUEST:
-            await self._deliver_again(write, run)
+        output = await self._deliver_answered(write, run)
         if fault is Fault.KILL:
             self._forget(write.call.saga_id)
         if not write.is_irreversible:
@@ -232,6 +255,7 @@ class FaultInjector(ToolInterceptor):
         async with self._noting(changed):
             output = cast("StepOutput", await run())
         write.result = output.result or write.result
+        write.call = write.call.model_copy(update={"snapshot": output.snapshot or write.call.snapshot})
         return output
 
     async def _deliver_again(self, write: Write, run: Callable[[], Awaitable[object]]) -> None:
@@ -263,7 +287,7 @@ class FaultInjector(ToolInterceptor):
             async with self._noting(write.undo_changed):
                 output = await run()
         except ApplicationError as error:
-            write.was_refused = error.type == REFUSED and not write.undo_changed
+            write.was_refused = error.type in {REFUSED, CONFLICT} and not write.undo_changed
             raise
         is_first, write.was_undone = not write.was_undone, True
         if write is self.target and self.point.fault is Fault.FAILING_UNDO and is_first:

@@ -168,7 +168,7 @@ class ResidualEntry(EntryBase):
     step_no: int = Field(ge=1)
     key: str
     tool: str
-    decision: Literal["left", "retry", "done_by_hand", "give_up", "accept"]
+    decision: Literal["left", "retry", "keep", "overwrite", "done_by_hand", "give_up", "accept"]
     reason: Salted | None = None
 
     @model_validator(mode="after")

@@ -564,6 +564,7 @@ class ApplicationSaga:
             Step(call.tool, context, call.args),
             approval_id=approval_id,
             cost=call.price,
+            current=call.current,
             origins=self._guard.seen.untrusted_values(call.tool, call.args),
             expires_in=policy.approval_within,
             requester=principal.user if policy.four_eyes else None,

@@ -1,4 +1,4 @@
-"""A tool's forward call, undo, probe and price as Temporal activities."""
+"""A tool's forward call, undo, probe, read and price as Temporal activities."""
 
 import asyncio
 import logging
@@ -14,9 +14,10 @@ from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from countermand.saga.execution.attempts import Attempts
-from countermand.saga.execution.evidence import check_environment, undo_on_evidence, verified_undo
+from countermand.saga.execution.evidence import check_environment, restored, undo_on_evidence, verified_undo
 from countermand.saga.history.runs import read_closed, read_left_out
 from countermand.saga.model.activity_inputs import (
+    CONFLICT,
     NOT_CALLED,
     REFUSED,
     UNAVAILABLE,
@@ -31,6 +32,7 @@ from countermand.saga.model.activity_inputs import (
     owns_name,
     price_name,
     probe_name,
+    read_name,
 )
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
@@ -40,14 +42,15 @@ from countermand.saga.model.errors import (
     PresumedRefusal,
     ToolRefused,
     ToolUnavailable,
+    UndoConflict,
 )
 from countermand.saga.model.ids import execution_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, json_bytes, over_limit, truncated
+from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import (
     JSON_OBJECT,
     Effect,
@@ -55,10 +58,19 @@ from countermand.saga.model.types import (
     Outcome,
     ProbeAnswer,
     Probed,
+    Snapshot,
     StepContext,
 )
-from countermand.saga.model.values import UNRECORDED, check_result, load, load_recorded, well_formed, well_formed_texts
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.values import (
+    UNRECORDED,
+    check_result,
+    load,
+    load_recorded,
+    violation,
+    well_formed,
+    well_formed_texts,
+)
+from countermand.saga.model.wording import as_one_line, for_developer
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 _LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
@@ -68,6 +80,9 @@ _EXPECTED = ApplicationErrorCategory.BENIGN
 
 _ERROR_BYTES = 4_000
 """The most of a tool's error text that is sent; enforced here because the worker may use another failure converter."""
+
+_READ_AFTER_WITHIN = timedelta(seconds=10)
+"""How long the answer to a call waits for the read of its object."""
 
 _RECORD_WITHIN = 2
 """Seconds that an undo waits for its saga's record."""
@@ -103,6 +118,8 @@ def activities_of(
             made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
         if tool.probe or tool.effect is Effect.READ:
             made[probe_name(tool)] = _probe(tool, attempts)
+        if tool.tracking and tool.tracking.before:
+            made[read_name(tool)] = _read(tool, tool.tracking.before, attempts)
         if tool.price:
             made[price_name(tool)] = _price(tool, attempts)
         if tool.owns:
@@ -118,7 +135,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Acti
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
-        call = _this_attempt(step.call, repeated=step.repeated)
+        call = _this_attempt(step.call, step.snapshot, repeated=step.repeated)
         # A retry may wait for an earlier attempt that hangs, which is its provider's time.
         timed = _attempt(attempts, tool.execution.timeout, may_wait=call.attempt == 1)
         async with _watched(watcher, call) as ended, timed:
@@ -133,9 +150,44 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Acti
             except (PartlyDone, PresumedRefusal, Unrecordable) as error:
                 result, failure = _failed(tool, error)
                 ended("refused" if failure.kind is CauseKind.REFUSED else "failed")
-        return StepOutput(result=result, attempt=call.attempt, failure=failure)
+        snapshot = None
+        if tool.tracking and result is not None and failure is None:
+            snapshot = await _read_after(tool, tool.tracking, call, step.args, result, attempts=attempts)
+        return StepOutput(result=result, attempt=call.attempt, snapshot=snapshot, failure=failure)
 
     return forward
+
+
+def _read(
+    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], attempts: Attempts
+) -> Activity:
+    @activity.defn(name=read_name(tool))
+    async def read(step: StepInput) -> Snapshot:
+        async with _attempt(attempts):
+            return _recordable(await before(_this_attempt(step.call), load(tool.args, step.args)))
+
+    return read
+
+
+async def _read_after(
+    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, attempts: Attempts
+) -> Snapshot | None:
+    """Read the object of a call that has answered. No failure may lose that answer: an undo can do without this."""
+    try:
+        async with _attempt(attempts, _READ_AFTER_WITHIN):
+            snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
+            return snapshot and _recordable(snapshot)
+    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
+        activity.logger.warning("the object of %s can't be read after its call: %s", tool.name, as_one_line(error))
+        return None
+
+
+def _recordable(snapshot: Snapshot) -> Snapshot:
+    """Raise ``ToolRefused`` unless a payload can hold a snapshot exactly."""
+    fields = snapshot.model_dump()
+    if why := over_limit("object", json_bytes(fields), MAX_BYTES, "choose fewer with fields=") or violation(fields):
+        raise ToolRefused(for_developer("its object can't be recorded", why))
+    return snapshot
 
 
 def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> tuple[JsonObject | None, CallFailure]:
@@ -264,6 +316,7 @@ async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
         # The worker would log any other failure again, with its traceback.
         raise ApplicationError(
             message,
+            *(failure.details if failure else ()),
             type=kind,
             non_retryable=failure is not None and failure.non_retryable,
             next_retry_delay=failure and failure.next_retry_delay,
@@ -280,16 +333,21 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
     async with _watched(watcher, step.call), _tool_errors():
         await check_environment(step.call)
         await _check_not_restored(step.call)
-        stored, result = step.args, step.result
+        stored, result, snapshot = step.args, step.result, step.snapshot
         if step.left_out is not None:
-            stored, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+            stored, result, snapshot = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args = _recorded_args(tool, stored)
-        call = _this_attempt(step.call)
+        call = _this_attempt(step.call, snapshot)
+        answered = result is not None
+        if tool.reads_first:
+            return restored(await tool.undo(call, args, None), call, answered=answered, last_check=step.is_last_check)
         if result is None:
             undo = partial(undo_on_evidence, tool, tool.undo, call, args, is_check=step.check is not None)
         else:
             undo = partial(tool.undo, call, args, _readable_result(tool, result))
-        undone = await verified_undo(tool, undo, call, args, answered=result is not None, last_check=step.is_last_check)
+        if answered and snapshot is not None:
+            return restored(await undo(), call, answered=True, last_check=step.is_last_check)
+        undone = await verified_undo(tool, undo, call, args, answered=answered, last_check=step.is_last_check)
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
 
 
@@ -321,11 +379,13 @@ def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
         may_still_land = attempts.may_still_land(step.call)
         async with _attempt(attempts):
             await check_environment(step.call)
-            args = step.args
+            args, snapshot = step.args, step.snapshot
             if step.left_out is not None:
-                args, _ = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
+                args, _, snapshot = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
             try:
-                probed = await (tool.probe or read_again)(_this_attempt(step.call), _recorded_args(tool, args))
+                probed = await (tool.probe or read_again)(
+                    _this_attempt(step.call, snapshot), _recorded_args(tool, args)
+                )
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
@@ -365,9 +425,10 @@ def _owns(tool: AnyTool, attempts: Attempts) -> Activity:
     return first_foreign
 
 
-def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:
-    """Return the call with its attempt number, counting the attempts of earlier activities too."""
-    return call.model_copy(update={"attempt": call.attempt - 1 + activity.info().attempt + repeated})
+def _this_attempt(call: StepContext, snapshot: Snapshot | None = None, *, repeated: bool = False) -> StepContext:
+    """Return the call with its snapshot and its attempt number, which counts the attempts of earlier activities too."""
+    attempt = call.attempt - 1 + activity.info().attempt + repeated
+    return call.model_copy(update={"attempt": attempt, "snapshot": snapshot})
 
 
 @asynccontextmanager
@@ -403,6 +464,10 @@ async def _tool_errors() -> AsyncGenerator[None]:
     """Turn a tool's errors into Temporal failures; other exceptions pass, and mean an unknown outcome."""
     try:
         yield
+    except UndoConflict as error:
+        conflict = well_formed_texts(error.conflict.model_dump(mode="json"))
+        message = truncated(well_formed(str(error)), _ERROR_BYTES)
+        raise ApplicationError(message, conflict, type=CONFLICT, non_retryable=True, category=_EXPECTED) from None
     except ToolRefused as error:
         message = truncated(well_formed(str(error)), _ERROR_BYTES)
         details = [NOT_CALLED] if isinstance(error, NotCalled) else []

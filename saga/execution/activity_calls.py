@@ -1,4 +1,4 @@
-"""The activities of a step, as its workflow schedules them: price, forward call, probe and undo."""
+"""The activities of a step, as its workflow schedules them: price, read, forward call, probe and undo."""
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
@@ -24,6 +24,7 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
     price_name,
     probe_name,
+    read_name,
 )
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.in_workflow import despite_late_heartbeats, missed_heartbeat
@@ -36,8 +37,8 @@ from countermand.saga.model.retries import (
 )
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JsonObject, ProbeAnswer
-from countermand.saga.model.wording import NOT_AVAILABLE
+from countermand.saga.model.types import JsonObject, ProbeAnswer, Snapshot
+from countermand.saga.model.wording import NOT_AVAILABLE, as_one_line, for_developer
 
 T = TypeVar("T")
 
@@ -111,7 +112,12 @@ async def _start_forward(
         if_lost: As in ``StepInput``.
     """
     given = StepInput(
-        call=step.call, args=step.args, repeated=step.stray_attempt, sending=step.sendings, if_lost=if_lost
+        call=step.call,
+        args=step.args,
+        snapshot=step.snapshot,
+        repeated=step.stray_attempt,
+        sending=step.sendings,
+        if_lost=if_lost,
     )
     if step.call.queue is not None:
         step.sendings += 1
@@ -139,7 +145,7 @@ async def call_probe(step: Step) -> ProbeOutput:
     probe = partial(
         workflow.execute_activity,
         probe_name(step.tool),
-        StepInput(call=step.call, args=step.args, left_out=step.left_out),
+        StepInput(call=step.call, args=step.args, snapshot=step.snapshot, left_out=step.left_out),
         result_type=ProbeOutput,
         summary=f"did step {step.no} land?",
         start_to_close_timeout=CALL_TIMEOUT,
@@ -156,6 +162,34 @@ async def call_probe(step: Step) -> ProbeOutput:
     elif output.pending is not None:
         step.wait_for(output.pending)
     return output
+
+
+async def call_read(step: Step) -> Snapshot:
+    """Read the object that a call is about to update.
+
+    Raises:
+        ToolRefused: It can't be read, or no undo could restore it.
+    """
+    read: Callable[..., Awaitable[Snapshot]] = partial(
+        workflow.execute_activity,
+        read_name(step.tool),
+        StepInput(call=step.call, args=step.args),
+        result_type=Snapshot,
+        summary=f"the value before step {step.no}",
+        start_to_close_timeout=CALL_TIMEOUT,
+        retry_policy=_retries(PROBE_ATTEMPTS),
+    )
+
+    async def execute(**where: object) -> Snapshot:
+        return await despite_late_heartbeats(partial(read, **where))
+
+    try:
+        return await _preferring_caller(step, execute)
+    except ActivityError as error:
+        failure = error.cause
+        if isinstance(failure, ApplicationError) and failure.type == REFUSED:
+            raise ToolRefused(f"not run: {failure.message}") from error
+        raise ToolRefused(for_developer("not run: its object can't be read", as_one_line(str(failure)))) from error
 
 
 async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
@@ -183,7 +217,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-def _undo_input(step: Step, attempt: int, *, spent: bool) -> UndoInput:
+def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
     if step.check is not None and (step.tool.undoes_by_key or step.tool.probe):
@@ -191,28 +225,33 @@ def _undo_input(step: Step, attempt: int, *, spent: bool) -> UndoInput:
         left_out = given.left_out and given.left_out.model_copy(update={"result": None})
         given = given.model_copy(update={"result": None, "left_out": left_out})
     reference = step.wait.pending.reference if step.wait else None
+    of_undo = {"key": step.undo_key, "undo_reference": reference, "attempt": attempt, "overwrite": overwrite}
     return UndoInput(
         tool=given.tool,
-        call=step.call.model_copy(update={"key": step.undo_key, "undo_reference": reference, "attempt": attempt}),
+        call=step.call.model_copy(update=of_undo),
         args=given.args | {"spent": True} if spent else given.args,
         result=given.result,
+        snapshot=given.snapshot,
         left_out=given.left_out,
         check=step.check,
     )
 
 
-async def call_undo(step: Step, *, attempt: int | None = None, spent: bool = False) -> UndoOutput:
+async def call_undo(
+    step: Step, *, attempt: int | None = None, spent: bool = False, overwrite: str | None = None
+) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
         spent: For a reservation against a daily limit: whether it has to stay counted.
+        overwrite: As in ``StepContext``.
     """
     undo = partial(
         workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
-        _undo_input(step, attempt or 1, spent=spent),
+        _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite),
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (":check" if step.check else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",

@@ -83,6 +83,22 @@ async def verified_undo(
     return output if found is None else output.model_copy(update={"evidence": "verified"})
 
 
+def restored(undone: Undone, call: StepContext, *, answered: bool, last_check: bool) -> UndoOutput:
+    """Judge an undo that has read its object before and after its write, and so needs no probe.
+
+    If it has found nothing of a call that has answered, its read may lag. A second check then follows.
+    """
+    output = UndoOutput(effective=undone.effective)
+    snapshot = call.snapshot
+    was_seen = snapshot is not None and snapshot.has_after
+    has_changed_nothing = snapshot is not None and was_seen and snapshot.before == snapshot.after
+    # The answer to an earlier attempt may have been lost.
+    is_repeat = was_seen and call.attempt > 1
+    if undone.effective or last_check or has_changed_nothing or is_repeat:
+        return output.model_copy(update={"evidence": "verified"})
+    return output.model_copy(update={"evidence": "doubtful"}) if answered else output
+
+
 async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | None:
     """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
     try:

@@ -192,7 +192,7 @@ class InFlight:
 
     async def acquire(self, step: Step) -> None:
         """Wait until a call may be sent. Raises ``CancelledError`` if it is cancelled first."""
-        size = json_bytes(step.args)
+        size = json_bytes(step.args) + _snapshot_bytes(step)
         # All waiting calls wake up when there is room for one of them.
         while not self._fits(size):
             await workflow.wait_condition(lambda: self._fits(size))
@@ -238,13 +238,18 @@ def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[Re
     carried: list[RecordedStep] = []
     for step in steps:
         size = json_bytes(step.args) + (0 if step.result is None else json_bytes(step.result))
+        size += _snapshot_bytes(step)
         if size > budget:
             left_out = LeftOut(args=args_digest(step), result=result_digest(step))
-            carried.append(step.model_copy(update={"args": {}, "result": None, "left_out": left_out}))
+            carried.append(step.model_copy(update={"args": {}, "result": None, "snapshot": None, "left_out": left_out}))
         else:
             budget -= size
             carried.append(step)
     return tuple(carried)
+
+
+def _snapshot_bytes(step: Step | RecordedStep) -> int:
+    return 0 if step.snapshot is None else json_bytes(step.snapshot.model_dump())
 
 
 def repeated_steps(steps: Iterable[Step]) -> tuple[RecordedStep, ...]:

@@ -52,7 +52,11 @@ SLOW_AFTER = timedelta(minutes=5)
 SLOW = "countermand.slow"
 """The memo key that is set while a rollback is slow. A pending undo, or a mere watch, does not count."""
 
-_WHY = {ResidualStatus.IN_DOUBT: "is in doubt", ResidualStatus.FAILED: "could not be undone"}
+_WHY = {
+    ResidualStatus.IN_DOUBT: "is in doubt",
+    ResidualStatus.CONFLICT: "has a conflict",
+    ResidualStatus.FAILED: "could not be undone",
+}
 
 
 class Choice(StrEnum):
@@ -60,6 +64,8 @@ class Choice(StrEnum):
 
     Attributes:
         RETRY: Run the undo again.
+        KEEP: In a conflict, let the other change stand, and continue the rollback.
+        OVERWRITE: In a conflict, undo the call all the same, unless the values have changed again.
         DONE_BY_HAND: Record that the effect is gone.
         GIVE_UP: Leave the effect in place; this requires a reason.
         ACCEPT: Count a saga that has stopped after an irreversible step as committed, with all its steps; this
@@ -67,6 +73,8 @@ class Choice(StrEnum):
     """
 
     RETRY = "retry"
+    KEEP = "keep"
+    OVERWRITE = "overwrite"
     DONE_BY_HAND = "done_by_hand"
     GIVE_UP = "give_up"
     ACCEPT = "accept"
@@ -77,7 +85,7 @@ class Decision(Frozen):
 
     Attributes:
         step_no: The residual's step.
-        choice: Retry the undo, record that it was done by hand, give up, or accept the whole saga.
+        choice: What to do.
         by: The operator's account.
         reason: Required to give up or to accept.
         signature: Set by ``decide`` if it is given a signer.
@@ -183,6 +191,7 @@ class ResidualsWorkflow:
             for step in self._due():
                 self._start_undo(step)
             if left := self._record_left():
+                self._unlock_conflicts()
                 await alert_needs_attention(self._start.saga_id, left)
             if self._state() is not self._published:
                 await self._publish(self._state())
@@ -192,6 +201,15 @@ class ResidualsWorkflow:
                 # ``reopen`` may have added residuals meanwhile.
                 if self._ended():
                     return
+
+    def _unlock_conflicts(self) -> None:
+        """Let other sagas change an object while its conflict waits for a person, which may take days.
+
+        Only the steps of ``restorable`` tools can allow that, since their undos compare the values again.
+        """
+        waiting = waiting_undos(self._steps)
+        stopped = [step for step in self._held if waiting.get(step, step).conflict is not None]
+        self._ledger.locks.release(step for step in stopped if step.tool.reads_first)
 
     def _due(self) -> list[Step]:
         """Return the steps whose undo or check can begin now, at most one per step number (the activity id)."""
@@ -250,6 +268,7 @@ class ResidualsWorkflow:
             if step not in self._open():
                 step.wait = None
                 self._ledger.locks.release([step])
+            self._unlock_conflicts()
             decided = Decided(decision=decision, settled=settled, detail=detail)
             self._decisions.append(decided)
         if settled:
@@ -259,17 +278,11 @@ class ResidualsWorkflow:
 
     async def _carry_out(self, choice: Choice, step: Step, actor: str) -> str:
         match choice:
-            case Choice.RETRY:
-                if step.may_be_in_effect:
-                    await undo_step(self._ledger, step, actor=actor)
-                if step.compensation is Compensation.PENDING:
-                    # It may need a person once more.
-                    self._recorded_as_left.discard(step)
-                    retried = f"the undo failed again, and is retried in the background: {step.undo_error}"
-                    return str(step.wait.pending) if step.wait else retried
-                if step.may_be_in_effect:
-                    return f"the undo failed again: {step.undo_error}"
-                return "undone" if step.settled else "undone; it will be checked again"
+            case Choice.RETRY | Choice.OVERWRITE:
+                return await self._undo_again(step, actor, overwrites=choice is Choice.OVERWRITE)
+            case Choice.KEEP:
+                step.is_conceded = True
+                return "kept: the other change stands"
             case Choice.DONE_BY_HAND:
                 step.compensation, step.stray_attempt, step.evidence = Compensation.DONE, False, "returned"
                 return "done by hand"
@@ -284,6 +297,18 @@ class ResidualsWorkflow:
                 return f"given up: it remains in effect{advice}"
             case Choice.ACCEPT:
                 return self._accept() if self._is_whole() else "not accepted: one of its steps is being undone"
+
+    async def _undo_again(self, step: Step, actor: str, *, overwrites: bool) -> str:
+        if step.may_be_in_effect:
+            await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
+        if step.compensation is Compensation.PENDING:
+            # It may need a person once more.
+            self._recorded_as_left.discard(step)
+            retried = f"the undo failed again, and is retried in the background: {step.undo_error}"
+            return str(step.wait.pending) if step.wait else retried
+        if step.may_be_in_effect:
+            return f"the undo failed again: {step.undo_error}"
+        return "undone" if step.settled else "undone; it will be checked again"
 
     @workflow.update(name=FINISHED)
     async def finished(self, by_saga: str) -> SagaReport:
@@ -343,6 +368,12 @@ class ResidualsWorkflow:
                 "--accept needs a saga that has stopped after an irreversible step, with no step undone, given up or "
                 "revoked: use --retry, --done-by-hand or --give-up"
             )
+        if decision.choice in {Choice.KEEP, Choice.OVERWRITE} and step.conflict is None:
+            raise ApplicationError(f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up")
+        if decision.choice is Choice.OVERWRITE and not (step.conflict and step.conflict.fingerprint):
+            raise ApplicationError(
+                f"{step.tool.name} can't overwrite this: use --keep, or take the change back and --retry"
+            )
         if decision.choice is Choice.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 
@@ -364,10 +395,14 @@ class ResidualsWorkflow:
 
     def _state(self) -> SagaState:
         state = SagaState.COMMITTED if self._accepted else rollback_state(self._steps, revoked=self._revoked)
-        return self._start.final_state if state is SagaState.COMPENSATED else state
+        is_resolved = state is SagaState.COMPENSATED or (
+            state is SagaState.PARTLY_COMPENSATED and self._start.final_state is SagaState.KEPT
+        )
+        return self._start.final_state if is_resolved else state
 
     def _open(self) -> list[Step]:
-        return [step for step in self._held if not (step.settled or step in self._given_up or self._accepted)]
+        undecided = [step for step in self._held if not (step.is_conceded or step in self._given_up)]
+        return [] if self._accepted else [step for step in undecided if not step.settled]
 
     def _ended(self) -> bool:
         return not self._open() and not self._undos and workflow.all_handlers_finished()

@@ -11,6 +11,7 @@ from temporalio import workflow
 
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import Check, Evidence, StepOutput
+from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.pending import Delivery, Pending
 from countermand.saga.model.reports import (
@@ -24,7 +25,7 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext
+from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, Snapshot, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line, as_time
 
@@ -122,6 +123,9 @@ class Step:
     """One tool call: its arguments, its outcome, and the state of its undo.
 
     Attributes:
+        snapshot: What the saga has read of the call's object.
+        conflict: What its latest undo has left alone.
+        is_conceded: An operator has decided that the other change in that conflict stands.
         locking: The step waits for its locks, so nothing was sent yet.
         waited_for_locks: How much of its ``lock_timeout`` it has used before it has reached the saga.
         not_called: It was refused before it reached its provider, and is made again when its run is resumed.
@@ -157,6 +161,9 @@ class Step:
     args: JsonObject
     outcome: Outcome | None = None
     result: JsonObject | None = None
+    snapshot: Snapshot | None = None
+    conflict: Conflict | None = None
+    is_conceded: bool = False
     failure: Cause | None = None
     compensation: Compensation = Compensation.NONE
     check: Check | None = None
@@ -203,6 +210,8 @@ class Step:
             args=recorded.args,
             outcome=recorded.outcome,
             result=recorded.result,
+            snapshot=recorded.snapshot,
+            conflict=recorded.conflict,
             compensation=recorded.compensation,
             evidence=recorded.evidence,
             check=recorded.check,
@@ -224,6 +233,8 @@ class Step:
             args=self.args,
             outcome=self.outcome or Outcome.UNKNOWN,
             result=self.result,
+            snapshot=self.snapshot,
+            conflict=self.conflict,
             compensation=self.compensation,
             undo_no=self.undo_no,
             evidence=self.evidence,
@@ -454,10 +465,17 @@ class Step:
 
     def residual(self, waits_for: "Step | None" = None) -> Residual:
         """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
-        name, undo, error = self.tool.name, self.tool.undo_name, as_one_line(self.undo_error)
-        pending = self.compensation is Compensation.PENDING
         if self.is_watched:
             return self._watching()
+        if self.conflict is not None and self.compensation is not Compensation.PENDING and not self.settled:
+            return self._in_conflict()
+        return self._not_undone(waits_for)
+
+    def _not_undone(self, waits_for: "Step | None") -> Residual:
+        name = self.tool.name
+        undo = self.tool.undo_name
+        error = as_one_line(self.undo_error)
+        pending = self.compensation is Compensation.PENDING
         if self.in_doubt:
             status = ResidualStatus.IN_DOUBT
             message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
@@ -482,6 +500,22 @@ class Step:
         else:
             status, message = ResidualStatus.IN_EFFECT, f"{name} had its effect"
         return Residual(step_no=self.no, key=self.call.step_key, tool=name, message=message, status=status)
+
+    def _in_conflict(self) -> Residual:
+        if self.is_conceded:
+            status, what = ResidualStatus.IN_EFFECT, "gave way to a later change"
+        elif self.outcome is Outcome.UNKNOWN:
+            status, what = ResidualStatus.IN_DOUBT, "is in doubt"
+        else:
+            status, what = ResidualStatus.CONFLICT, "is in conflict with a later change"
+        return Residual(
+            step_no=self.no,
+            key=self.call.step_key,
+            tool=self.tool.name,
+            message=f"{self.tool.name} {what}: {as_one_line(self.undo_error)}",
+            status=status,
+            conflict=self.conflict,
+        )
 
     def _watching(self) -> Residual:
         ends = self.watched_since + self.window if self.watched_since else None

@@ -103,6 +103,7 @@ class StepLocks:
                 self._send(shard, [request_id])
             raise
         self._held.update(wanted)
+        self._released.difference_update(wanted)
 
     def release(self, steps: Iterable[Step]) -> None:
         """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
@@ -111,6 +112,7 @@ class StepLocks:
         """
         locking = [step for step in steps if step.call.locks and step not in self._released]
         self._released.update(locking)
+        self._held.difference_update(locking)
         for shard, step_keys in _by_shard(locking).items():
             self._send(shard, step_keys)
 

@@ -8,7 +8,7 @@ from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, TimeoutType
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
-from countermand.saga.execution.activity_calls import call_forward, call_probe
+from countermand.saga.execution.activity_calls import call_forward, call_probe, call_read
 from countermand.saga.execution.journal import InFlight, too_large
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
@@ -68,11 +68,15 @@ class StepRunner:
             step.refuse(why)
             return False
         try:
+            # After a reset, the object may have the call's value already.
+            if step.tool.reads_first and not step.stray_attempt:
+                await _record_value(step)
             await self._in_flight.acquire(step)
+        except ToolRefused as refusal:
+            step.refuse(str(refusal))
         except asyncio.CancelledError:
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
-            return False
-        return True
+        return step.outcome is None
 
     async def _lock(self, step: Step) -> bool:
         """Take a step's locks, and return whether it may run. With ``once_per``, it may get an earlier result."""
@@ -195,6 +199,17 @@ class StepRunner:
             self._ledger.fail(failure)
 
 
+async def _record_value(step: Step) -> None:
+    """Make the value of a call's object durable before the call. Raises ``ToolRefused`` or ``CancelledError``."""
+    try:
+        step.snapshot = await call_read(step)
+    except ToolRefused:
+        if not _is_cancelled(step):
+            raise
+    if _is_cancelled(step):
+        raise asyncio.CancelledError
+
+
 # The outcome of a forward call: done, refused or unknown.
 
 
@@ -207,7 +222,9 @@ def record_answer(step: Step, output: StepOutput) -> None:
         step.partly_done = output.failure.partly_done
     else:
         step.outcome = Outcome.DONE
-    step.result, step.stray_attempt = output.result, output.attempt > 1
+    step.result = output.result
+    step.snapshot = output.snapshot or step.snapshot
+    step.stray_attempt = output.attempt > 1
 
 
 async def find_outcome(step: Step, error: ActivityError) -> None:

@@ -12,7 +12,8 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.execution.activity_calls import call_probe, call_undo
 from countermand.saga.execution.ledger import Ledger, count_undo
 from countermand.saga.execution.step import Healing, Step
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput, UndoOutput
+from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
+from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, Residual, SagaState
@@ -21,7 +22,9 @@ from countermand.saga.model.types import Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
 
-async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor: str = "executor") -> None:
+async def undo_step(
+    ledger: Ledger, step: Step, *, healing: bool = False, actor: str = "executor", overwrites: bool = False
+) -> None:
     """Run a step's undo and record the outcome. An undo that fails stays pending if it can still be retried.
 
     Args:
@@ -29,6 +32,7 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         step: The step to undo.
         healing: Whether this is a background retry, for which no caller waits. ``Healing`` schedules such retries.
         actor: Who requested the undo, for the audit log.
+        overwrites: Whether an operator has decided that it overwrites the step's conflict.
     """
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
@@ -39,10 +43,12 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         return
     step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
     step.evidence = "returned"
+    overwrite = step.conflict.fingerprint if overwrites and step.conflict else None
+    step.conflict = None
     try:
         await _lock_again(ledger, step, heal_for if healing else timedelta())
         await _find_result(step)
-        undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger))
+        undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite)
     except ToolBusy as busy:
         # After it has given way in a deadlock, there is time left for another attempt.
         is_over = (step.healing is None or step.healing.is_over) if healing else not heal_for
@@ -158,6 +164,9 @@ def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None
     refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
     step.compensation = Compensation.PENDING if may_heal and not refused else Compensation.FAILED
     step.undo_error = truncated(str(reason))
+    if isinstance(reason, ApplicationError) and reason.type == CONFLICT:
+        step.conflict = Conflict.model_validate(reason.details[0])
+        step.undo_error = truncated(reason.message)
 
 
 async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
@@ -216,6 +225,7 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     may be past its pivot, so all undos wait for that step.
     """
     unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
+    unfinished = [step for step in unfinished if not step.is_conceded]
     pivots = [step for step in unfinished if step.irreversible]
     ordered = [
         step
@@ -241,9 +251,10 @@ def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
     """Return the state of a saga that is undoing ``steps``.
 
     In a revoked saga, irreversible steps are expected to remain: they lead to ``PARTLY_COMPENSATED`` and need nobody.
+    So does a conflict that an operator has conceded.
     """
     left = [step for step in steps if step.is_residual]
-    unwanted = [step for step in left if not (revoked and step.irreversible)]
+    unwanted = [step for step in left if not (step.is_conceded or (revoked and step.irreversible))]
     if unwanted:
         return SagaState.NEEDS_ATTENTION if any(step.needs_person for step in unwanted) else SagaState.COMPENSATING
     return SagaState.PARTLY_COMPENSATED if left else SagaState.COMPENSATED

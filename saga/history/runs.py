@@ -6,6 +6,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from datetime import UTC, datetime
 from operator import not_
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from pydantic import Field
@@ -20,7 +21,7 @@ from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_st
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, Residual, SagaState
-from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, StepContext
+from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, Snapshot, StepContext
 
 APPLICATION_SAGA = "ApplicationSaga"
 
@@ -105,10 +106,16 @@ def quoted(value: str) -> str:
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
-async def read_left_out(
-    client: Client, call: StepContext, tool: str, left_out: LeftOut
-) -> tuple[JsonObject, JsonObject | None]:
-    """Read a step's arguments and result, which were too large to carry, from the saga's histories.
+class Payloads(NamedTuple):
+    """The parts of a step that may be too large to carry."""
+
+    args: JsonObject
+    result: JsonObject | None
+    snapshot: Snapshot | None
+
+
+async def read_left_out(client: Client, call: StepContext, tool: str, left_out: LeftOut) -> Payloads:
+    """Read a step's arguments, result and snapshot, which were too large to carry, from the saga's histories.
 
     Raises:
         ApplicationError: No history has them, or not any more. Not retryable.
@@ -123,7 +130,8 @@ async def read_left_out(
         results = [kept for step in candidates for kept in (step.result, step.known_part) if kept is not None]
         result = next((result for result in results if left_out.result == digest(result)), None)
         if args is not None and (result is not None or left_out.result is None):
-            return args, result
+            snapshots = [step.snapshot for step in candidates if step.snapshot is not None]
+            return Payloads(args, result, max(snapshots, key=lambda snapshot: snapshot.has_after, default=None))
     raise ApplicationError(
         f"the arguments or the result of {tool} (step {call.step_no}) were too large to carry, and no history of saga "
         f"{call.saga_id} has them: undo the step at its provider, then decide --done-by-hand",

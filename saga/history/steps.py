@@ -24,10 +24,20 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
+from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
 from countermand.saga.model.reports import CauseKind, Compensation, PendingStep
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, ProbeAnswer, Reference, StepContext, Text
+from countermand.saga.model.types import (
+    Frozen,
+    JsonObject,
+    OptionalSnapshot,
+    Outcome,
+    ProbeAnswer,
+    Reference,
+    StepContext,
+    Text,
+)
 
 T = TypeVar("T")
 
@@ -45,6 +55,8 @@ class RecordedStep(Frozen):
     args: JsonObject
     outcome: Outcome
     result: JsonObject | None = None
+    snapshot: OptionalSnapshot = None
+    conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
     stray_attempt: bool = Field(default=True, description="False only if the first attempt was answered.")
     partly_done: bool = Field(default=False, exclude_if=lambda partly: not partly)
     known_part: JsonObject | None = Field(
@@ -198,7 +210,12 @@ def scheduled_event_id(event: HistoryEvent) -> int:
 async def _start_forward(task: Scheduled, converter: DataConverter, when: datetime) -> RecordedStep:
     given = await decode(converter, task.input, StepInput)
     return RecordedStep(
-        tool=task.activity_type.name, call=given.call, args=given.args, outcome=Outcome.UNKNOWN, started=when
+        tool=task.activity_type.name,
+        call=given.call,
+        args=given.args,
+        snapshot=given.snapshot,
+        outcome=Outcome.UNKNOWN,
+        started=when,
     )
 
 
@@ -208,10 +225,11 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
         # This workflow only undoes: a recovery, a revocation, or an operator's decision.
         step = RecordedStep(
             tool=given.tool,
-            call=given.call.model_copy(update={"key": given.call.step_key}),
+            call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
             args=given.args,
             outcome=Outcome.DONE if _has_result(given) else Outcome.UNKNOWN,
             result=given.result,
+            snapshot=given.snapshot,
             started=when,
             left_out=given.left_out,
             stray_attempt=not _has_result(given),
@@ -244,6 +262,7 @@ async def _close_forward(
         if output.pending is not None:
             return _awaiting(step, output.pending, when)
         step = _change(step, outcome=Outcome.DONE, result=output.result, ended=when)
+        step = _change(step, snapshot=output.snapshot or step.snapshot)
         if (failed := output.failure) is not None:
             step = _change(step, outcome=failed.outcome, partly_done=failed.partly_done, message=failed.message)
             if failed.kind is CauseKind.UNKNOWN:

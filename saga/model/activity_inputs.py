@@ -14,6 +14,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
     Frozen,
     JsonObject,
+    OptionalSnapshot,
     Outcome,
     Principal,
     ProbeAnswer,
@@ -30,6 +31,9 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
+
+CONFLICT = "UndoConflict"
+"""The failure of an undo that has left something alone. Its detail is the ``Conflict``."""
 
 NOT_LOST = "NotLost"
 """The failure of an activity with ``if_lost``, whose process can't rule out that it has received the previous one."""
@@ -56,7 +60,7 @@ MAX_CALLS = 50
 
 
 class StepInput(Frozen):
-    """The input of a forward call or a probe; where ``left_out`` is set, the probe reads the arguments from history.
+    """The input of a forward call, a read or a probe. With ``left_out``, a probe reads the rest from the history.
 
     Attributes:
         repeated: The call was attempted before a reset of the workflow.
@@ -66,6 +70,7 @@ class StepInput(Frozen):
 
     call: StepContext
     args: JsonObject
+    snapshot: OptionalSnapshot = None
     left_out: Reference = None
     repeated: bool = False
     sending: int = Field(default=0, exclude_if=not_)
@@ -95,6 +100,7 @@ class StepOutput(Frozen):
 
     result: JsonObject | None
     attempt: int
+    snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
 
@@ -125,6 +131,7 @@ class UndoInput(Frozen):
     call: StepContext
     args: JsonObject
     result: JsonObject | None
+    snapshot: OptionalSnapshot = None
     left_out: Reference = None
     check: Check | None = Field(default=None, exclude_if=lambda check: check is None)
 
@@ -176,6 +183,11 @@ def owns_name(tool: AnyTool) -> str:
 def probe_name(tool: AnyTool) -> str:
     """The activity type of a tool's probe."""
     return f"{tool.name}.probe"
+
+
+def read_name(tool: AnyTool) -> str:
+    """The type of the activity that reads the object of a call before it is made."""
+    return f"{tool.name}.read"
 
 
 def price_name(tool: AnyTool) -> str:

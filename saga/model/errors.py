@@ -6,6 +6,7 @@
     ├── ToolError                    raised by tools; the type decides what follows
     │   ├── ToolRefused              the model chooses differently: the call certainly had no effect
     │   │   ├── ToolBusy             another saga holds a lock that the call needs
+    │   │   ├── UndoConflict         an undo would overwrite somebody else's change: a person decides
     │   │   └── PolicyRefused        the saga's policy did not let the call run
     │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
@@ -25,6 +26,7 @@ from typing import Any
 from temporalio.exceptions import ApplicationError, TemporalError
 from typing_extensions import override
 
+from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.reports import Cause, SagaReport, SagaState
 from countermand.saga.model.wording import NOT_AVAILABLE
 
@@ -70,6 +72,19 @@ class ToolBusy(ToolRefused):
     def deadlocked(cls, resource: str) -> "ToolBusy":
         """Build the error for a call that is refused to break a deadlock."""
         return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
+
+
+class UndoConflict(ToolRefused):
+    """An undo has left something alone, because somebody else has changed it since the call. A person decides.
+
+    Args:
+        message: What was changed. A customer does not read it.
+        conflict: The values, if they are known.
+    """
+
+    def __init__(self, message: str, conflict: Conflict | None = None) -> None:
+        super().__init__(message)
+        self.conflict = conflict or Conflict()
 
 
 class NotCalled(ToolRefused):

@@ -5,6 +5,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
+from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, Text
 from countermand.saga.model.wording import as_time, without_detail
@@ -38,7 +39,8 @@ class SagaState(StrEnum):
         KEPT: Its run failed or did not finish, and ``rollback=`` has let its finished calls stay. ``cause`` says how
             the run ended. It can be revoked.
         COMPENSATED: Every effect is known to be gone.
-        PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email.
+        PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email. Or
+            an operator has kept somebody else's change in a conflict.
         NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
     """
 
@@ -230,6 +232,7 @@ class ResidualStatus(StrEnum):
         SECOND_CHECK: It was undone, but its provider may not have shown the effect yet.
         WATCHING: No effect is known to remain, but an unanswered request may still arrive.
         IN_DOUBT: Nothing can tell whether the call took effect.
+        CONFLICT: Somebody else has changed what the undo would overwrite or delete.
         FAILED: The undo was refused, or was unavailable for too long.
         IN_EFFECT: The step is irreversible, or an irreversible step made it final.
     """
@@ -240,6 +243,7 @@ class ResidualStatus(StrEnum):
     SECOND_CHECK = "second_check"
     WATCHING = "watching"
     IN_DOUBT = "in_doubt"
+    CONFLICT = "conflict"
     FAILED = "failed"
     IN_EFFECT = "in_effect"
 
@@ -255,6 +259,7 @@ class Residual(Frozen):
         status: Why it remains, and so whether a person has to act.
         watched_until: With the status ``watching``, when a late request is no longer expected.
         checked: With that status, whether the saga has looked for a late request at least once.
+        conflict: The old values, the call's and the current ones, if the undo has left something alone.
     """
 
     step_no: int
@@ -264,11 +269,13 @@ class Residual(Frozen):
     status: ResidualStatus = ResidualStatus.IN_EFFECT
     watched_until: datetime | None = Field(default=None, exclude_if=lambda until: until is None)
     checked: bool = Field(default=False, exclude_if=lambda checked: not checked)
+    conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
 
     def for_customer(self) -> "Residual":
-        """The residual without the error of its undo, which follows the message's first colon."""
-        quotes = self.status in {ResidualStatus.FAILED, ResidualStatus.RETRYING}
-        return self.model_copy(update={"message": self.message.partition(": ")[0]}) if quotes else self
+        """The residual without the error of its undo, which follows the first colon, and without others' values."""
+        if self.conflict is None and self.status not in {ResidualStatus.FAILED, ResidualStatus.RETRYING}:
+            return self
+        return self.model_copy(update={"message": self.message.partition(": ")[0], "conflict": None})
 
 
 class ApprovalRequest(Frozen):
@@ -279,6 +286,7 @@ class ApprovalRequest(Frozen):
         tool: The tool's name.
         agent: The agent that chose the call, if any.
         args: The call's arguments.
+        current: For a ``restorable`` tool, the values that its object had when the approval was requested.
         digest: The SHA-256 digest of the tool's name and the arguments, as RFC 8785 JSON.
         rule: The policy's rule that requires the approval.
         origins: Where its untrusted values come from, in words.
@@ -292,6 +300,7 @@ class ApprovalRequest(Frozen):
     tool: str
     agent: str | None
     args: JsonObject
+    current: JsonObject | None = Field(default=None, exclude_if=lambda current: current is None)
     digest: str
     rule: str
     origins: tuple[str, ...] = ()
@@ -332,6 +341,7 @@ class PlanLine(Frozen):
         agent: The agent that chose the call.
         tool: The tool's name.
         args: The call's arguments.
+        current: For a ``restorable`` tool, the values that its object has now.
         price: Its price, if known.
         undo: How it would be undone, in words.
         asks: The policy's rule that would require an approval first, if any.
@@ -342,6 +352,7 @@ class PlanLine(Frozen):
     agent: str
     tool: str
     args: JsonObject
+    current: JsonObject | None = Field(default=None, exclude_if=lambda current: current is None)
     price: Money | None
     undo: str
     asks: str | None

@@ -13,13 +13,28 @@ from countermand.saga.model.masking import secret_field
 from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import CALL_TIMEOUT, LATE_WINDOW, UNDO_ATTEMPTS
-from countermand.saga.model.types import Effect, Frozen, Principal, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, Frozen, Principal, Probed, Snapshot, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
 ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 
 _KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
 _FENCE = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tracking:
+    """The functions by which a saga reads the object of a call. Each takes the call's context and its arguments.
+
+    Attributes:
+        before: Reads the object that the call is about to update. Raises ``ToolRefused`` if no undo could restore it.
+        after: Also takes the call's result. It returns None if it can't see the call's effect.
+        write_stale: For ``check``: returns whether the provider rejects a write with an old version.
+    """
+
+    after: Callable[[StepContext, BaseModel, BaseModel], Awaitable[Snapshot | None]]
+    before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]] | None = None
+    write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +54,8 @@ class Tool(Generic[ArgsT, ResultT]):
             the outcome is unknown.
         undo_name: The compensation's name; also the Temporal activity's type of the undo.
         probe: Asks whether the call landed; read-only.
+        tracking: Set if the tool declares ``read=``.
+        reads_first: Whether the saga records the object's value before the call, from which the undo restores it.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
@@ -58,6 +75,8 @@ class Tool(Generic[ArgsT, ResultT]):
     undo_name: str | None = None
     probe: Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
     restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    tracking: Tracking | None = field(default=None, repr=False)
+    reads_first: bool = False
     undoes_by_key: bool = False
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"

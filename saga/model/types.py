@@ -88,6 +88,26 @@ RecordedContext = tuple[tuple[str, str], ...]
 """The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
 
 
+class Snapshot(Frozen):
+    """What a saga has read of the object of a call, so that its undo can tell the call's change from later ones.
+
+    Attributes:
+        before: The object's fields before the call; None if it did not exist.
+        after: Its fields after the call; None if it was gone. For an update, both then have only those that differ.
+        has_after: False until the call has answered, and its object has been read again.
+        version: The object's version before the call, until then.
+    """
+
+    before: JsonObject | None = None
+    after: JsonObject | None = None
+    has_after: bool = False
+    version: JsonValue = Field(default=None, exclude_if=lambda version: version is None)
+
+
+OptionalSnapshot = Annotated[Snapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
+"""Set for a tool that declares ``read=``; not serialised otherwise."""
+
+
 class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
@@ -112,6 +132,8 @@ class StepContext(Frozen):
         context: What another process knows of the call's context variables and ``configurable``; for internal use.
         queue: The task queue of the process that makes the call, if that is not any worker; for internal use.
         environment: Digests of what tells that process from those of another environment; for internal use.
+        snapshot: What the saga has read of the call's object; for internal use.
+        overwrite: In an undo, the fingerprint of the conflict that an operator has decided to overwrite.
     """
 
     saga_id: str
@@ -130,6 +152,8 @@ class StepContext(Frozen):
     context: RecordedContext = Field(default=(), exclude_if=lambda context: not context)
     queue: str | None = Field(default=None, exclude_if=lambda queue: queue is None)
     environment: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=lambda environment: not environment)
+    snapshot: Snapshot | None = Field(default=None, exclude=True, repr=False)
+    overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
 
     @property
     def step_key(self) -> str:

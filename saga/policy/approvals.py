@@ -21,7 +21,7 @@ from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal
+from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, JsonObject, Principal
 from countermand.saga.model.values import canonical
 from countermand.saga.notifications import Notification, notify
 from countermand.saga.policy.calls import Consent
@@ -129,6 +129,7 @@ class Approvals:
         cost: Money | None,
         expires_in: timedelta,
         stopped: Callable[[], bool],
+        current: JsonObject | None = None,
         origins: tuple[str, ...] = (),
         requester: str | None = None,
         approval_id: str | None = None,
@@ -140,6 +141,7 @@ class Approvals:
             cost: The price of the call, if known.
             expires_in: After this time the request expires.
             stopped: Whether the saga is stopping, which withdraws the request.
+            current: The values that the call would replace.
             origins: Where its untrusted values come from.
             requester: The account that can't grant the request, only refuse it.
             approval_id: For a call that becomes a step only after the decision; it begins with ``<saga id>:``.
@@ -149,6 +151,7 @@ class Approvals:
             tool=step.tool.name,
             agent=step.call.agent,
             args=step.args,
+            current=current,
             digest=digest({"tool": step.tool.name, "args": step.args}),
             rule=step.call.rule,
             origins=origins,

@@ -2,7 +2,7 @@
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Self
 
 from pydantic import BaseModel, JsonValue, RootModel, ValidationError
@@ -32,7 +32,8 @@ class Caller:
 class Call:
     """A call with valid arguments. It has a ``price`` only if a rule depends on that.
 
-    With ``once_per``, it has the name of its ``action``, and is ``repeated`` if that is known to be done.
+    With ``once_per``, it has the name of its ``action``, and is ``repeated`` if that is known to be done. ``current``
+    has the values of its object, for the person who approves it.
     """
 
     tool: AnyTool
@@ -41,6 +42,7 @@ class Call:
     price: Money | None = None
     action: str = ""
     repeated: bool = False
+    current: JsonObject | None = field(default=None, compare=False)
 
 
 class Verdict(Frozen):

@@ -19,16 +19,17 @@ from pydantic import BaseModel, JsonValue
 from temporalio import workflow
 
 from countermand.saga.audit.entries import Ruling, digest
-from countermand.saga.execution.activity_calls import call_price
+from countermand.saga.execution.activity_calls import call_price, call_read
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import find_earlier
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
+from countermand.saga.model.conflicts import shown_fields
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Effect, JsonObject, Outcome
+from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.approvals import Approvals, approval_rule
 from countermand.saga.policy.calls import (
@@ -109,7 +110,11 @@ class Guard:
                 self._check_ownership(call)
                 await check_owner(call, self.saga, self.seen.owned, dry_run=self.simulated is not None)
             call = await self._with_action(call)
-            return call if call.repeated else await self._priced(call)
+            if call.repeated:
+                return call
+            call = await self._priced(call)
+            is_shown = self.simulated is not None or self._approval_rule(call)
+            return await self._with_current(call) if call.tool.reads_first and is_shown else call
 
     def judge(self, call: Call) -> str | None:
         """Return the rule by which a prepared call needs an approval, if any. Raises ``PolicyRefused``."""
@@ -352,6 +357,20 @@ class Guard:
                 return call
             raise PolicyRefused("price", str(error)) from error
 
+    async def _with_current(self, call: Call) -> Call:
+        """Add the values that the call would replace. If they can't be read, its step says so later."""
+        if is_simulated(call.args):
+            return call
+        context = StepContext(
+            saga_id=self.saga.id, step_no=len(self.saga.steps) + 1, key="", principal=self.saga.principal
+        )
+        try:
+            snapshot = await call_read(Step(call.tool, context, call.args))
+        except ToolRefused:
+            self.saga.check_open()
+            return call
+        return replace(call, current=shown_fields(snapshot.before or {}))
+
     def _payments(self, call: Call) -> list[Step]:
         """The steps that pay for a call, or may still do so."""
         steps = self.spending.steps(call.tool.paid_by) if call.tool.paid_by else []
@@ -375,6 +394,7 @@ class Guard:
         closed = await self.approvals.request(
             step,
             cost=admitted.call.price,
+            current=admitted.call.current,
             origins=self.seen.untrusted_values(step.tool, step.args),
             expires_in=self.policy.approval_within,
             requester=user if self.policy.four_eyes else None,

@@ -66,6 +66,7 @@ class DryRun:
             agent=call.caller.agent or "",
             tool=tool.name,
             args=call.args,
+            current=call.current,
             price=price,
             undo=describe_undo(tool),
             asks=asks,

@@ -257,6 +257,6 @@ async def _in_full(step: RecordedStep) -> RecordedStep:
     if step.left_out is not None:
         # If they are lost, the log still gets its entries, and an undo of this step reports the loss.
         with suppress(ApplicationError):
-            args, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
-            return step.model_copy(update={"args": args, "result": result, "left_out": None})
+            payloads = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+            return step.model_copy(update={**payloads._asdict(), "left_out": None})
     return step

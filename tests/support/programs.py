@@ -26,6 +26,7 @@ class Program:
     places: tuple[str, ...]
     package: str
     conda_forge: str = ""
+    is_in_debian: bool = True
 
     def find(self) -> Path | None:
         for place in self.places:
@@ -50,6 +51,8 @@ INITDB = Program(
 REDIS = Program((f"{CONDA_FORGE}/bin/redis-server", "redis-server"), "redis-server", "redis-server=6.2")
 """With TLS. conda-forge's is the oldest supported version."""
 
+GITEA = Program((f"{CONDA_FORGE}/bin/gitea", "gitea"), "gitea", "gitea", is_in_debian=False)
+
 CHROMIUM = Program(
     (
         *("chromium", "chromium-browser", "google-chrome"),
@@ -68,13 +71,14 @@ KERNEL = Program((f"{FOLDER}/vmlinuz-*", "/boot/vmlinuz-*-cloud-amd64"), "linux-
 
 def install() -> None:
     """Install what is missing and can be installed; name the rest."""
-    programs = [INITDB, REDIS, CHROMIUM]
+    programs = [INITDB, REDIS, GITEA, CHROMIUM]
     if sys.platform == "linux":
         programs += [BUBBLEWRAP, *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else [])]
     missing = [program for program in programs if not program.find()]
     conda, apt = os.environ.get("CONDA", ""), shutil.which("apt-get")
     from_conda = [program for program in missing if conda and program.conda_forge]
-    from_debian = [program.package for program in missing if program not in (*from_conda, KERNEL)]
+    left_to_debian = [program for program in missing if program not in (*from_conda, KERNEL)]
+    from_debian = [program.package for program in left_to_debian if program.is_in_debian]
     FOLDER.mkdir(exist_ok=True)
     if from_conda:
         packages = [program.conda_forge for program in from_conda]

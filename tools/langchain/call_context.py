@@ -23,7 +23,7 @@ from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.tools.functions import Function
@@ -98,7 +98,7 @@ captured_contexts: ContextVar[tuple[Mapping[str | None, CallContext], Listed]] =
 
 
 def with_call_context(tool: AnyTool) -> AnyTool:
-    """Return a copy of a tool whose forward call, undo and probe run in the context of the original call."""
+    """Return a copy of a tool whose forward call, undo, probe and reads run in the context of the original call."""
 
     def wrap(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
         @wraps(function)
@@ -118,7 +118,14 @@ def with_call_context(tool: AnyTool) -> AnyTool:
         return run
 
     undo, probe = tool.undo and wrap(tool.undo), tool.probe and wrap(tool.probe)
-    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe)
+    tracking = tool.tracking
+    if tracking is not None:
+        tracking = Tracking(
+            before=tracking.before and wrap(tracking.before),
+            after=wrap(tracking.after),
+            write_stale=tracking.write_stale and wrap(tracking.write_stale),
+        )
+    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe, tracking=tracking)
 
 
 def _as_json(name: str, value: object) -> str:

@@ -20,8 +20,8 @@ from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.declaration import Declaration, arguments_of, complete
-from countermand.tools.functions import Function, call_function, hints_of
+from countermand.tools.declaration import Declaration, complete
+from countermand.tools.functions import Function, arguments_of, call_function, hints_of
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context
 from countermand.tools.langchain.json_schema import args_model
@@ -72,7 +72,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     # A plain JSON schema describes code that is elsewhere: a Python function has a pydantic model.
     declared = replace(declared, guarantees=guarantees, forwards=isinstance(schema, dict))
     if declared.effect is not Effect.READ:
-        execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
+        execution = _PATIENT_UNDO if guarantees.idempotent or declared.can_look_up else _PATIENT
         declared = replace(declared, options={"execution": execution, **declared.options})
     results = results_for(result_type(hints.get("return", Any)), declared.record)
     bare = Tool(
@@ -95,6 +95,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     price = declared.cost.price if isinstance(declared.cost, Cost) else None
     owners = (declared.options.get("trust", Trust()).owns or {}).values()
     callbacks = [callback for callback in (declared.undo, declared.probe, price, *owners) if callback]
+    callbacks += declared.access.functions if declared.access else []
     _check_asks_no_injected(tool, parameters, callbacks)
     namesakes.note(step)
     needs_principal = "principal" not in names and any(
@@ -123,7 +124,11 @@ def _with_application_loop(declared: Declaration) -> Declaration:
     undo, probe = (function and on_application_loop(function) for function in (declared.undo, declared.probe))
     cost = declared.cost
     cost = replace(cost, price=on_application_loop(cost.price)) if isinstance(cost, Cost) else cost
-    return replace(declared, undo=undo, probe=probe, cost=cost)
+    access = declared.access
+    if access is not None:
+        write, delete = (function and on_application_loop(function) for function in (access.write, access.delete))
+        access = replace(access, read=on_application_loop(access.read), write=write, delete=delete)
+    return replace(declared, undo=undo, probe=probe, cost=cost, access=access)
 
 
 def _as_tool(target: BaseTool | Function) -> BaseTool:

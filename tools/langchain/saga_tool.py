@@ -3,8 +3,10 @@
 """``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
 
 import inspect
+import json
 import keyword
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, wraps
@@ -22,7 +24,7 @@ from temporalio import activity
 from typing_extensions import override
 
 from countermand.saga.execution.attempts import in_thread
-from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, ToolUnavailable
+from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext, Undone
@@ -75,7 +77,11 @@ class Definition:
         own = self.declared
         theirs = other.declared
         has_same_trust = self.tool.trust == other.tool.trust
-        return has_same_trust and (own.undo, own.probe, own.cost) == (theirs.undo, theirs.probe, theirs.cost)
+        return (
+            has_same_trust
+            and own.access == theirs.access
+            and (own.undo, own.probe, own.cost) == (theirs.undo, theirs.probe, theirs.cost)
+        )
 
 
 @dataclass(frozen=True)
@@ -361,6 +367,42 @@ def as_function(tool: BaseTool) -> Function:
     call.__name__, call.__doc__ = tool.name, tool.description
     vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
     return call
+
+
+def as_reader(tool: BaseTool) -> Function:
+    """Wrap a tool for use as ``read``. An MCP tool answers with JSON in a text, which becomes the object's fields."""
+    call = as_function(tool)
+
+    @wraps(call)
+    async def read(**arguments: object) -> object:
+        answer = await cast("Awaitable[object]", call(**arguments))
+        if answer == []:
+            # An MCP server has returned no content.
+            return None
+        if isinstance(answer, str):
+            with suppress(ValueError):
+                return json.loads(answer)
+        return answer
+
+    return read
+
+
+def as_writer(tool: BaseTool, read: Function, version: str | None) -> Function:
+    """Wrap a tool for use as ``write``. Its arguments are those that ``read`` takes, the fields, and the version."""
+    call = as_function(tool)
+    taken = inspect.signature(call).parameters
+    identifying = [parameter for name, parameter in inspect.signature(read).parameters.items() if name in taken]
+    added = ["value", *(["version"] if version else [])]
+
+    async def write(value: Mapping[str, object], **arguments: object) -> object:
+        fields = dict(value) if version is None else {**value, version: arguments.pop("version")}
+        if unknown := fields.keys() - taken.keys():
+            raise ToolRefused(f"{tool.name} can't set {min(unknown)!r}: list only its arguments in fields=")
+        return await cast("Awaitable[object]", call(**{**arguments, **fields}))
+
+    parameters = [*identifying, *(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in added)]
+    vars(write).update(__signature__=inspect.Signature(parameters))
+    return write
 
 
 def _parameter_for(tool: BaseTool, name: str) -> str:

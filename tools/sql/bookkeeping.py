@@ -74,7 +74,7 @@ WAITS = Table(
 # Classifies the errors of databases: SQLSTATEs of PostgreSQL, numbers of MySQL and MariaDB, names of SQLite.
 
 
-class Conflict(Exception):
+class Contention(Exception):
     """A concurrent transaction interfered with this one, which must be retried."""
 
 

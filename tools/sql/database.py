@@ -19,13 +19,20 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, Programmin
 from typing_extensions import Unpack
 
 from countermand.saga.execution.attempts import in_thread
-from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.decorator import compensable, read_only
-from countermand.tools.sql.bookkeeping import BOOKKEEPING, Conflict, is_conflict, is_read_only, is_rejection, reason_of
+from countermand.tools.sql.bookkeeping import (
+    BOOKKEEPING,
+    Contention,
+    is_conflict,
+    is_read_only,
+    is_rejection,
+    reason_of,
+)
 from countermand.tools.sql.dialects.base import Dialect, Harmless
 from countermand.tools.sql.dialects.mysql import MySQL
 from countermand.tools.sql.dialects.postgresql import PostgreSQL
@@ -109,8 +116,10 @@ class Transactions:
             return await when_free(self.transact, lambda tables: undo_once(tables, call), call, _UNDO_WAIT)
         except ToolBusy as busy:
             raise ToolUnavailable(str(busy)) from busy
-        except ToolRefused as conflict:
-            raise ToolRefused(f"{conflict}; nothing was restored") from conflict
+        except UndoConflict as error:
+            raise UndoConflict(f"{error}; nothing was restored", error.conflict) from error
+        except ToolRefused as error:
+            raise ToolRefused(f"{error}; nothing was restored") from error
 
     async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
         """Run ``work`` in one transaction, in a thread; repeat it if it conflicts with a concurrent one.
@@ -131,8 +140,8 @@ class Transactions:
                     raise ToolRefused(f"the database rejects it: {reason}") from error
                 if not is_conflict(error):
                     raise ToolUnavailable(f"the database is unavailable: {reason}") from error
-            except Conflict as conflict:
-                reason = str(conflict)
+            except Contention as contention:
+                reason = str(contention)
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
         raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts in a row ({reason})")
 

@@ -7,14 +7,16 @@ call changed, and an undo that arrives first leaves an entry that refuses the la
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
-from pydantic import BaseModel
+from pydantic import BaseModel, JsonValue
+from pydantic_core import to_jsonable_python
 from sqlalchemy import Connection, RowMapping, exists, select, type_coerce
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.wording import for_developer
-from countermand.tools.sql.bookkeeping import JOURNAL, Conflict, is_rejection, reason_of
+from countermand.tools.sql.bookkeeping import JOURNAL, Contention, is_rejection, reason_of
 from countermand.tools.sql.capture import Capture, check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
 from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
@@ -51,7 +53,7 @@ def write_once(
     Raises:
         ToolRefused: ``write`` refuses or could not be undone, the call was undone, or its key had other arguments.
         Busy: Another saga has marked a row.
-        Conflict: The same call, or its undo, runs concurrently.
+        Contention: The same call, or its undo, runs concurrently.
     """
     if entry := _entry(tables.connection, call.key):
         if not entry["effective"] or _entry(tables.connection, _undo_key(call)):
@@ -84,7 +86,7 @@ def undo_once(tables: Tables, call: StepContext) -> Undone:
     Raises:
         ToolRefused: A row was changed since.
         Busy: Another saga has marked a row.
-        Conflict: The call, or the same undo, runs concurrently.
+        Contention: The call, or the same undo, runs concurrently.
     """
     if undone := _entry(tables.connection, _undo_key(call)):
         return Undone(effective=undone["effective"])
@@ -122,7 +124,7 @@ def _note(connection: Connection, key: str, direction: str, *, effective: bool) 
     try:
         connection.execute(JOURNAL.insert().values(key=key, direction=direction, effective=effective))
     except IntegrityError as error:
-        raise Conflict("the same call runs concurrently") from error
+        raise Contention("the same call runs concurrently") from error
 
 
 # Reverses captured changes: compare, restore, and check the result.
@@ -182,7 +184,7 @@ def _undo_insert(tables: Tables, definition: Definition, change: Change, of_call
 
 def _undo_delete(tables: Tables, definition: Definition, change: Change, row: Image) -> None:
     if tables.image(definition, change.key) is not None:
-        raise ToolRefused(f"{change.name} was inserted again since")
+        raise UndoConflict(f"{change.name} was inserted again since")
     if added := [name for name in definition.stored if name not in row]:
         # A column that is missing may have been renamed instead of dropped.
         _check_columns(definition, row)
@@ -215,14 +217,32 @@ def _undo_update(tables: Tables, definition: Definition, change: Change, values:
 def _compare(tables: Tables, change: Change, current: Image | None) -> Image:
     """Return the current row, unless a written column was changed since. A counter may have any number."""
     if current is None:
-        raise ToolRefused(f"{change.name} was deleted since")
+        raise UndoConflict(f"{change.name} was deleted since")
     written = tables.significant(change.table, part(change.after or {}, change.written))
     changed = [
         name for name in differing(written, current) if not (change.counted and number(current[name]).is_finite())
     ]
     if changed:
-        raise ToolRefused(f"{change.name} was changed since by another program or a trigger ({', '.join(changed)})")
+        old = change.before or {}
+        differences = [
+            Difference(
+                name=name,
+                old=_as_json(old.get(name)),
+                ours=_as_json(written[name]),
+                current=_as_json(current.get(name)),
+            )
+            for name in changed
+        ]
+        # The rows of a call are restored together or not at all, and other rows may depend on the new values.
+        conflict = Conflict.of(differences, can_be_overwritten=False)
+        raise UndoConflict(
+            f"{change.name} was changed since by another program or a trigger ({conflict.names})", conflict
+        )
     return current
+
+
+def _as_json(value: object) -> JsonValue:
+    return to_jsonable_python(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings")
 
 
 def _verify(tables: Tables, change: Change, expected: Image) -> None:
@@ -244,7 +264,7 @@ def _check_referrers(tables: Tables, foreign_key: ForeignKey, change: Change, *,
     own = [other.key for other in allowed if other.table == foreign_key.child]
     key = tables.get(foreign_key.child).key
     if any(part(referrer, key) not in own for referrer in tables.referrers(foreign_key, change.key)):
-        raise ToolRefused(f"rows of {foreign_key.child} now refer to {change.name}")
+        raise UndoConflict(f"rows of {foreign_key.child} now refer to {change.name}")
 
 
 def _check_columns(definition: Definition, image: Image) -> None:

@@ -23,7 +23,7 @@ from sqlalchemy.exc import DBAPIError
 from temporalio import activity
 
 from countermand.saga.history.runs import holds_locks
-from countermand.saga.model.errors import ToolBusy, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolBusy, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.ids import parse_key
 from countermand.saga.model.locks import Wait, loses_deadlock
 from countermand.saga.model.types import StepContext
@@ -132,7 +132,7 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
 
     Raises:
         Busy: Another saga wrote the columns and still holds its marks, so its write may yet be undone.
-        ToolRefused: Another saga wrote the columns and has ended.
+        UndoConflict: Another saga wrote the columns and has ended.
     """
     own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
     if own is None or own.held:
@@ -144,7 +144,7 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
             if mark.change and set(mark.change.written) & set(other.written) and not (mark.shared and other.shared):
                 if other.held:
                     raise Busy(mark, holders=_sagas([other]))
-                raise ToolRefused(f"{mark.name} was changed since by {other.step_key}")
+                raise UndoConflict(f"{mark.name} was changed since by {other.step_key}")
 
 
 def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:

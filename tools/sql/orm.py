@@ -8,7 +8,7 @@ from sqlalchemy import Connection, event, select
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state
 
-from countermand.tools.sql.bookkeeping import Conflict
+from countermand.tools.sql.bookkeeping import Contention
 from countermand.tools.sql.tables import row_name
 
 _Comparable = int | float | Decimal | str | date | Enum | None
@@ -16,7 +16,7 @@ _Comparable = int | float | Decimal | str | date | Enum | None
 
 
 def open_session(connection: Connection) -> Session:
-    """A session whose flush raises ``Conflict`` instead of overwriting a value that has changed since it was loaded.
+    """A session whose flush raises ``Contention`` instead of overwriting a value that has changed since it was loaded.
 
     The ORM reads without locks, so ``account.balance -= 5`` would otherwise erase an undo that ran in between.
     """
@@ -34,7 +34,7 @@ def open_session(connection: Connection) -> Session:
 
 
 def _lock_unchanged(session: Session, state: InstanceState[object], flushed: set[str]) -> None:
-    """Lock an object's row, and raise ``Conflict`` if an attribute to be overwritten has changed since it was loaded.
+    """Lock an object's row, and raise ``Contention`` if an attribute to be overwritten has changed since it was loaded.
 
     Attributes in ``flushed`` were written before and are skipped, because the database may have rounded them.
     """
@@ -56,4 +56,4 @@ def _lock_unchanged(session: Session, state: InstanceState[object], flushed: set
     if current is None or any(
         old != new and str(old) != str(new) for old, new in zip(loaded.values(), current, strict=True)
     ):
-        raise Conflict(f"{row_name(mapper.class_.__name__, key)} has changed since rows.session loaded it")
+        raise Contention(f"{row_name(mapper.class_.__name__, key)} has changed since rows.session loaded it")

@@ -52,6 +52,9 @@ async def check(
         Parameter(help="MODULE:FUNCTION that returns what is in effect at your providers. Default: ask the probes."),
     ] = None,
     stage: Annotated[str | None, Parameter(help="MODULE:FUNCTION that prepares the providers before each run.")] = None,
+    edit: Annotated[
+        str | None, Parameter(help="MODULE:FUNCTION that changes what the conversation has touched, as a person would.")
+    ] = None,
     fault: Annotated[list[Fault] | None, Parameter(help="Inject only this fault; can be repeated.")] = None,
     user: Annotated[str | None, Parameter(help="The user_id of the graph's context. Default: your account.")] = None,
     yes: Annotated[bool, Parameter(name=["--yes", "-y"], help="Don't ask before the tools run.")] = False,
@@ -73,10 +76,13 @@ async def check(
         run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *given, context=context)
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
+    if edit and not state:
+        raise CommandError("--edit needs --state, which shows whether the person's change is still there", USAGE)
+    persons_edit = imported_function("--edit", edit)
     if not yes:
         await asyncio.to_thread(_confirm)
     try:
-        report = await run(state=read_state, stage=prepare, faults=fault or [*Fault], progress=_show)
+        report = await run(state=read_state, stage=prepare, edit=persons_edit, faults=fault or [*Fault], progress=_show)
     except CheckFailed as failed:
         report = failed.report
     if json_output:

@@ -34,7 +34,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import Compensation, SagaState
+from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JSON_OBJECT, JsonObject, Outcome, ProbeAnswer, SagaOptions
 from countermand.saga.model.wording import as_one_line, counted
@@ -261,10 +261,22 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         for pending in detail.pending:
             console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
         for residual in detail.residuals:
-            console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
+            _show_residual(detail.id, residual)
         for model, item in used.items():
             console.print(f"{model}: {item}")
     return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
+
+
+def _show_residual(saga_id: str, residual: Residual) -> None:
+    console = stdout()
+    console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
+    if residual.conflict is None:
+        return
+    for difference in residual.conflict.differences:
+        console.print(f"  {one_line(str(difference))}", soft_wrap=True)
+    if residual.status is not ResidualStatus.IN_EFFECT:
+        choices = "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
+        console.print(f"  next: countermand saga resolve {saga_id} {residual.step_no} {choices}", soft_wrap=True)
 
 
 def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:
@@ -299,6 +311,8 @@ async def resolve(
     /,
     *,
     retry: Annotated[bool, Parameter(help="Retry the undo.")] = False,
+    keep: Annotated[bool, Parameter(help="In a conflict: let the other change stand.")] = False,
+    overwrite: Annotated[bool, Parameter(help="In a conflict: undo the call over the other change.")] = False,
     done_by_hand: Annotated[bool, Parameter(help="Record that you undid it manually.")] = False,
     give_up: Annotated[bool, Parameter(help="Keep the effect; requires --reason.")] = False,
     accept: Annotated[
@@ -312,10 +326,19 @@ async def resolve(
 
     Example: countermand saga resolve chat-1a2b3c4d/t2 7 --retry
     """
-    flags = {Choice.RETRY: retry, Choice.DONE_BY_HAND: done_by_hand, Choice.GIVE_UP: give_up, Choice.ACCEPT: accept}
+    flags = {
+        Choice.RETRY: retry,
+        Choice.KEEP: keep,
+        Choice.OVERWRITE: overwrite,
+        Choice.DONE_BY_HAND: done_by_hand,
+        Choice.GIVE_UP: give_up,
+        Choice.ACCEPT: accept,
+    }
     chosen = [choice for choice, wanted in flags.items() if wanted]
     if len(chosen) != 1:
-        raise CommandError("choose exactly one of --retry, --done-by-hand, --give-up and --accept", USAGE)
+        raise CommandError(
+            "choose exactly one of --retry, --keep, --overwrite, --done-by-hand, --give-up and --accept", USAGE
+        )
     decision = Decision(step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason)
     serve_local_undos()
     async with temporal_client() as client:

@@ -1,5 +1,6 @@
 """Answers for what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools."""
 
+from dataclasses import replace
 from typing import cast
 
 from temporalio import activity
@@ -18,7 +19,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
-from countermand.saga.model.types import Outcome, ProbeAnswer
+from countermand.saga.model.types import Outcome, ProbeAnswer, Snapshot
 from countermand.testing.playing import NotRecorded, ToolInterceptor, failure, input_of
 from countermand.testing.replay.player import Player
 
@@ -50,14 +51,16 @@ class RecordedProviders(ToolInterceptor):
             undo: UndoInput = input_of(given, UndoInput)
             if not self._player.real.includes(undo.tool):
                 return self._recorded_undo(undo)
-        elif not self._player.real.includes(tool):
-            if kind == "probe":
-                return self._recorded_probe(tool, input_of(given, StepInput))
-            if kind == "price":
-                return self._player.step_of(tool, input_of(given, PriceInput).args).price
-            if kind == "owns":
-                return ""
+        elif kind in {"probe", "read", "price", "owns"} and not self._player.real.includes(tool):
+            return self._recorded_look_up(tool, kind, given)
         return await super().around(given, inner)
+
+    def _recorded_look_up(self, tool: str, kind: str, given: ExecuteActivityInput) -> object:
+        if kind == "probe":
+            return self._recorded_probe(tool, input_of(given, StepInput))
+        if kind == "price":
+            return self._player.step_of(tool, input_of(given, PriceInput).args).price
+        return Snapshot() if kind == "read" else ""
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         tool = activity.info().activity_type
@@ -65,6 +68,8 @@ class RecordedProviders(ToolInterceptor):
         handoff = self._sagas.activities.handoffs.get(step.call.request or "")
         if handoff and handoff.tool.name == tool and not handoff.detached:
             # The tool's code runs in the graph, where the player answers for it.
+            if not self._player.real.includes(tool):
+                handoff.tool = replace(handoff.tool, tracking=None)
             return await super().around(given, inner)
         if not self._player.real.includes(tool):
             return self._recorded_call(tool, step)

@@ -14,8 +14,15 @@ from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import RetryPolicy
 
-from countermand import Countermand, Guarantees, SagaRolledBack, ToolRefused, compensable, irreversible
-from countermand.agents import abort_transaction
+from countermand import (
+    Countermand,
+    Guarantees,
+    SagaRolledBack,
+    ToolRefused,
+    abort_transaction,
+    compensable,
+    irreversible,
+)
 from countermand.operations import Choice, Decision, decide
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
 

@@ -9,6 +9,8 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessageChunk
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import MessagesState, StateGraph
@@ -18,6 +20,7 @@ from typing_extensions import override
 
 from countermand import Countermand
 from countermand.settings import Settings
+from countermand.testing import ScriptedModel
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -90,3 +93,13 @@ async def test_a_call_that_blocks_the_loop_of_its_checkpointer_is_made(sagas: Co
         await sagas.wrap(chain(node, checkpointer=saver)).ainvoke(GO, THREAD)
 
     assert desk.booked == ["seat"]
+
+
+def test_a_server_that_streams_only_its_models_chunks_shows_the_rollback(sagas: Countermand, desk: Desk) -> None:
+    model = ScriptedModel.calling("book", {"what": "seat"}, {"what": "car"})
+    agent = sagas.wrap(create_agent(model, [desk.book]), on_rollback="return")
+
+    stream = agent.stream(GO, stream_mode="messages")
+    shown = [said.text for said, at in stream if isinstance(said, AIMessageChunk) and at["langgraph_node"] == "model"]
+
+    assert "".join(shown).startswith("Done.\n\nThis transaction was rolled back")

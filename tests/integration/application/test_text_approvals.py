@@ -2,6 +2,7 @@
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``approvals="text"``, in a chat that shows an interrupt's value, and resumes it with whatever its user writes."""
 
+import asyncio
 import uuid
 from typing import Any
 
@@ -42,9 +43,37 @@ def test_parallel_calls_ask_one_after_the_other(sagas: Countermand) -> None:
     asked: list[str] = []
     while shown != "Done.":
         asked.append(shown)
+        # Other servers show what the thread lists.
+        assert [question.value for question in agent.get_state(THREAD).interrupts] == [shown]
         shown = say(agent, "no" if "room" in shown else "yes")
 
     assert (len(asked), len(set(asked)), desk.booked) == (3, 3, ["seat", "taxi"])
+
+
+async def test_after_a_stop_the_next_message_is_no_answer(sagas: Countermand, desk: Desk) -> None:
+    started = asyncio.Event()
+    stopped = asyncio.Event()
+    loop = asyncio.get_running_loop()
+
+    @compensable(undo=lambda: None, approval="always")
+    async def pay(what: str) -> str:
+        loop.call_soon_threadsafe(started.set)
+        await stopped.wait()
+        return what
+
+    plain = desk.agent("pay:ada", "book:seat", tools=[pay], checkpointer=InMemorySaver())
+    agent = sagas.wrap(plain, approvals="text", rollback="on_request")
+    await agent.ainvoke(GO, THREAD)
+    approved = asyncio.create_task(agent.ainvoke(Command(resume="yes"), THREAD))
+    await started.wait()
+    approved.cancel()
+    stopped.set()
+    await asyncio.wait([approved])
+
+    assert not (await agent.aget_state(THREAD)).interrupts
+    with pytest.raises(ValueError, match="answered already"):
+        await agent.ainvoke(Command(resume="no"), THREAD)
+    assert not desk.made
 
 
 @pytest.mark.parametrize("catches", [False, True])

@@ -28,7 +28,7 @@ from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand import Countermand, SagaReport
-from countermand.agents.calls.approvals import is_approval
+from countermand.agents.calls.approvals import is_approval, is_in_words
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.workflow import RUN_GRAPH
@@ -359,14 +359,21 @@ class InProcessUser:
     def _questions(self, result: Any) -> Sequence[Interrupt] | None:
         """The questions of a paused run, which has none at a breakpoint; None if the run has ended."""
         if questions := (result or {}).get("__interrupt__"):
-            # Parallel calls repeat the one approval that is asked in words.
-            questions = {question.id: question for question in questions}.values()
+            self._check_shown(questions)
             return sorted(questions, key=lambda question: str(question.value)[:60])
         if self._process.saver is None:
             return None
         state = self._process.graph.get_state(self._thread)
         # Old releases show a paused error handler only as the error of its node.
         return () if state.next or any(task.error for task in state.tasks) else None
+
+    def _check_shown(self, questions: Sequence[Interrupt]) -> None:
+        """A plain yes names no call. So the result and the thread's state must show one and the same approval."""
+        if self._case.user.approvals != "text" or self._process.saver is None:
+            return
+        listed = self._process.graph.get_state(self._thread).interrupts
+        in_words = {question.id for question in (*questions, *listed) if is_in_words(question)}
+        assert len(in_words) <= 1, f"the thread lists {listed}, and the run asks {questions}"
 
     def _resumption(self, questions: Sequence[Interrupt]) -> object:
         """The input with which the user resumes a paused run."""

@@ -42,7 +42,8 @@ async def serve_postgresql() -> AsyncGenerator[int]:
             other_user = _As(user=nobody.pw_name, group=nobody.pw_gid, extra_groups=[])
             # That user may not have access to pytest's folders or to the virtual environment.
             if programs.is_relative_to(CONDA_FORGE.resolve()):
-                programs = shutil.copytree(CONDA_FORGE, folder / "programs", symlinks=True) / "bin"
+                large = shutil.ignore_patterns("git*", "perl*")
+                programs = shutil.copytree(CONDA_FORGE, folder / "programs", symlinks=True, ignore=large) / "bin"
             shutil.chown(folder, nobody.pw_uid, nobody.pw_gid)
         data, log, port = folder / "data", folder / "log", free_port()
 

@@ -17,6 +17,7 @@ from countermand.agents.turn.workflow import INTERRUPT
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.activity_inputs import PlanScript
+from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport
 from countermand.saga.model.types import Outcome
 from countermand.tools.builtin.plan_script import run_plan_script
@@ -160,6 +161,8 @@ def describe(console: Console, request: ApprovalRequest) -> None:
         for name, text in texts.items():
             console.print(f"  {name}:")
             console.print(indent(text, "    "), markup=False, soft_wrap=True)
+        if request.current:
+            console.print(f"  now: {one_line(in_words(request.current))}")
         console.print(f"  cost: {request.cost or 'unknown'}")
         console.print(f"  undo: {one_line(request.undo)}")
     for origin in request.origins:
@@ -195,5 +198,6 @@ def plan_table(plan: Iterable[PlanLine]) -> Table:
             table.add_row("", "", "— the steps below can't be undone —", "", "", "")
         args = ", ".join(f"{name}={value}" for name, value in line.args.items())
         price, asks = str(line.price or ""), line.asks or ""
-        table.add_row(str(line.no), line.agent, f"{line.tool}({args})", price, line.undo, asks)
+        now = f"\nnow: {in_words(line.current)}" if line.current else ""
+        table.add_row(str(line.no), line.agent, f"{line.tool}({args}){now}", price, line.undo, asks)
     return table

@@ -83,6 +83,7 @@ export function approvalForm(request, subjects) {
     isScript
       ? [h("pre", { tabindex: 0 }, request.args.script), planned(request.args.plan)]
       : purchase(request, subjects),
+    request.current && [h("h3", null, "Current values"), fields(request.current)],
     request.origins.map((origin) => h("p", null, h("strong", null, "Check: "), `${origin}.`)),
     h(
       "p",

@@ -4,7 +4,7 @@ import { data } from "./api.js";
 import { act, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
-import { sagaLink, title } from "./words.js";
+import { fields, sagaLink, title } from "./words.js";
 
 export const residuals = {
   title: () => "Residuals",
@@ -67,6 +67,22 @@ function card({ saga, decisions, order }) {
   );
 }
 
+/** What an operator can decide, each with its button's text and whether it is the usual choice. */
+function choices({ status, conflict }) {
+  if (conflict)
+    return [
+      ["retry", "Undo again"],
+      ...(conflict.fingerprint ? [["overwrite", "Overwrite their change"]] : []),
+      ["keep", "Keep their change", true],
+    ];
+  const retry = status === "waiting" ? ["retry", "Undo out of order"] : ["retry", "Undo again", true];
+  return [["give_up", "Leave it"], ["done_by_hand", "I undid it"], retry];
+}
+
+function difference({ name, old, ours, current }) {
+  return [h("h4", null, name || "The value"), fields({ before_the_call: old, after_the_call: ours, now: current })];
+}
+
 /** One residual, with the buttons to decide it. */
 export function residualForm(saga, residual, decisions = []) {
   const decide = async (event, choice) => {
@@ -82,12 +98,12 @@ export function residualForm(saga, residual, decisions = []) {
     await act("residuals", { saga, step: residual.step_no, choice, reason: reason.value });
     for (const button of buttons) button.disabled = false;
   };
-  const waits = residual.status === "waiting";
   return h(
     "form",
     { class: "residual", "data-key": `residual-${residual.step_no}`, onsubmit: (event) => event.preventDefault() },
     h("h3", null, icon("alert"), `${title(residual.tool)} `, h("small", null, `step ${residual.step_no}`)),
     h("p", null, residual.message),
+    residual.conflict?.differences.map(difference),
     decisions.map((past) => h("p", { class: "soft" }, `${past.decision.by}: ${past.detail}`)),
     may("operate") &&
       h(
@@ -100,12 +116,8 @@ export function residualForm(saga, residual, decisions = []) {
           maxlength: 1000,
           oninput: (event) => event.target.setCustomValidity(""),
         }),
-        h("button", { type: "button", onclick: (event) => decide(event, "give_up") }, "Leave it"),
-        h("button", { type: "button", onclick: (event) => decide(event, "done_by_hand") }, "I undid it"),
-        h(
-          "button",
-          { type: "button", class: !waits && "main", onclick: (event) => decide(event, "retry") },
-          waits ? "Undo out of order" : "Undo again",
+        choices(residual).map(([choice, text, main]) =>
+          h("button", { type: "button", class: main && "main", onclick: (event) => decide(event, choice) }, text),
         ),
       ),
   );

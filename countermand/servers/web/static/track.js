@@ -18,6 +18,7 @@ const REMAINS = {
   second_check: ["pending", "Will be checked again"],
   watching: ["pending", "Watching for a late request"],
   in_doubt: ["failed", "In doubt"],
+  conflict: ["failed", "Conflict"],
 };
 
 const UNDONE = new Set(["done", "noop", "failed"]);

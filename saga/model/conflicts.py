@@ -1,0 +1,87 @@
+"""A conflict: somebody else has changed what an undo would overwrite or delete. It is left alone, and reported."""
+
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import Self
+
+from pydantic import JsonValue
+
+from countermand.saga.model.masking import masked_json
+from countermand.saga.model.types import Frozen, JsonObject
+
+_LONGEST_VALUE = 200
+_MOST_SHOWN = 10
+
+
+class Difference(Frozen):
+    """One field, column or file in a conflict. Its values are masked, and long ones are cut.
+
+    Attributes:
+        name: Its name; empty for an object as a whole.
+        old: Its value before the call.
+        ours: The value that the call gave it; None if that is not known.
+        current: The value that the undo has found.
+    """
+
+    name: str
+    old: JsonValue = None
+    ours: JsonValue = None
+    current: JsonValue = None
+
+    def __str__(self) -> str:
+        old, ours, current = (json.dumps(value, ensure_ascii=False) for value in (self.old, self.ours, self.current))
+        return f"{self.name or 'the value'} was {old} before the call and {ours} after it, and is {current} now"
+
+
+class Conflict(Frozen):
+    """What an undo has left alone.
+
+    Attributes:
+        differences: The first ten fields.
+        fingerprint: Identifies the current values of all its fields, so that an operator who overwrites them overwrites
+            no later change. It is empty if the undo can't overwrite them.
+    """
+
+    differences: tuple[Difference, ...] = ()
+    fingerprint: str = ""
+
+    @classmethod
+    def of(cls, differences: Sequence[Difference], *, can_be_overwritten: bool = True) -> Self:
+        """Build a conflict from differences with their whole values."""
+        found = json.dumps([[each.name, each.current] for each in differences], sort_keys=True)
+        shown = tuple(
+            Difference(
+                name=each.name[:_LONGEST_VALUE],
+                old=for_display(each.old, each.name),
+                ours=for_display(each.ours, each.name),
+                current=for_display(each.current, each.name),
+            )
+            for each in differences[:_MOST_SHOWN]
+        )
+        return cls(
+            differences=shown,
+            fingerprint=hashlib.sha256(found.encode()).hexdigest()[:32] if can_be_overwritten else "",
+        )
+
+    @property
+    def names(self) -> str:
+        """Its fields, for a sentence."""
+        return ", ".join(difference.name or "the value" for difference in self.differences)
+
+
+def for_display(value: JsonValue, name: str = "") -> JsonValue:
+    """A value for a person: masked, and as the beginning of its text if it is long."""
+    value = masked_json(value, name)
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return value if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…"
+
+
+def shown_fields(fields: JsonObject) -> JsonObject:
+    """The fields of an object, for a person who approves a change to it."""
+    return {name or "value": for_display(value, name) for name, value in fields.items()}
+
+
+def in_words(fields: JsonObject) -> str:
+    """Fields or arguments in one line."""
+    return ", ".join(f"{name}={value!r}" for name, value in fields.items())

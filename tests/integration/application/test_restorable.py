@@ -1,0 +1,293 @@
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""``restorable`` and ``read=``: an undo restores what its call has changed, and nothing that others have changed."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from fastmcp import FastMCP
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from countermand import Countermand, CountermandError, SagaReport, SagaRolledBack, ToolRefused, restorable
+from countermand.operations import Choice, Decision, decide
+from countermand.tools import ToolDeclarationError
+from tests.support.mcp.shop import load_tools
+from tests.support.own_graphs import GO, THREAD, asks, says
+from tests.support.tracker import PROMPT, Issue, Tracker
+
+
+@pytest.fixture
+def tracker() -> Tracker:
+    return Tracker()
+
+
+def rolled_back(sagas: Countermand, *steps: Callable[[], object]) -> SagaReport:
+    """Run the steps in a transaction that then fails, and wait for its rollback."""
+    with suppress(SagaRolledBack), sagas.transaction() as saga:
+        for step in steps:
+            step()
+        raise LookupError
+    while (report := sagas.lookup(saga.id)).state == "compensating":
+        continue
+    return report
+
+
+def conflicts(report: SagaReport) -> list[tuple[object, ...]]:
+    found = [each for left in report.residuals if left.conflict for each in left.conflict.differences]
+    return [(each.name, each.old, each.ours, each.current) for each in found]
+
+
+def lose_the_answer() -> None:
+    raise TimeoutError
+
+
+def test_an_undo_restores_only_the_fields_of_its_call(sagas: Countermand, tracker: Tracker) -> None:
+    edit = tracker.editing()
+
+    report = rolled_back(
+        sagas,
+        lambda: edit(1, title="ours"),
+        lambda: edit(1, title="ours again"),
+        lambda: tracker.update(1, {"body": "theirs"}),
+    )
+
+    assert (tracker.issues[1]["title"], tracker.issues[1]["body"]) == ("first", "theirs")
+    assert (report.state, [step.verified for step in report.steps]) == ("compensated", [True, True])
+
+
+def in_conflict(sagas: Countermand, tracker: Tracker) -> SagaReport:
+    """A saga whose second call has set two fields, of which a person has changed one again."""
+    edit = tracker.editing()
+    return rolled_back(
+        sagas,
+        lambda: edit(2, title="ours"),
+        lambda: edit(1, title="ours", body="ours"),
+        lambda: tracker.update(1, {"title": "theirs"}),
+    )
+
+
+def test_a_field_that_a_person_has_changed_is_left_alone(sagas: Countermand, tracker: Tracker) -> None:
+    report = in_conflict(sagas, tracker)
+
+    assert (tracker.issues[1]["title"], tracker.issues[1]["body"]) == ("theirs", "")
+    assert (report.state, conflicts(report)) == ("needs_attention", [("title", "first", "ours", "theirs")])
+    assert "theirs" not in report.for_customer().model_dump_json()
+
+
+@pytest.mark.parametrize(
+    ("choice", "state", "title"),
+    [(Choice.KEEP, "partly_compensated", "theirs"), (Choice.OVERWRITE, "compensated", "first")],
+)
+async def test_an_operator_keeps_or_overwrites_a_conflict(
+    sagas: Countermand, tracker: Tracker, choice: Choice, state: str, title: str
+) -> None:
+    report = await asyncio.to_thread(in_conflict, sagas, tracker)
+
+    await decide(await sagas.client(), report.id, Decision(step_no=2, choice=choice, by="ada"))
+
+    while (report := await sagas.alookup(report.id)).state in {"compensating", "needs_attention"}:
+        continue
+    assert (report.state, tracker.issues[1]["title"], tracker.issues[2]["title"]) == (state, title, "second")
+
+
+def test_a_conflict_keeps_no_other_saga_from_its_object(sagas: Countermand, tracker: Tracker) -> None:
+    in_conflict(sagas, tracker)
+
+    edit = tracker.editing()
+    with sagas.transaction():
+        edit(1, title="later")
+        edit(2, title="later")
+
+    assert [issue["title"] for issue in tracker.issues.values()] == ["later", "later"]
+
+
+async def test_an_operator_overwrites_only_the_values_that_they_have_seen(sagas: Countermand, tracker: Tracker) -> None:
+    report = await asyncio.to_thread(in_conflict, sagas, tracker)
+    tracker.update(1, {"title": "newer"})
+
+    await decide(await sagas.client(), report.id, Decision(step_no=2, choice=Choice.OVERWRITE, by="ada"))
+
+    assert tracker.issues[1]["title"] == "newer"
+    assert conflicts(await sagas.alookup(report.id)) == [("title", "first", "ours", "newer")]
+
+
+def test_a_call_without_an_answer_is_found_by_its_values(sagas: Countermand, tracker: Tracker) -> None:
+    edit = tracker.editing()
+    tracker.after_edit = lose_the_answer
+
+    report = rolled_back(sagas, lambda: edit(1, title="ours"))
+
+    assert (report.state, tracker.issues[1]["title"]) == ("compensated", "first")
+
+
+def test_a_call_without_an_answer_is_in_doubt_if_its_field_has_a_third_value(
+    sagas: Countermand, tracker: Tracker
+) -> None:
+    def edit_too() -> None:
+        tracker.update(1, {"title": "theirs"})
+        lose_the_answer()
+
+    edit = tracker.editing()
+    tracker.after_edit = edit_too
+
+    report = rolled_back(sagas, lambda: edit(1, title="ours"))
+
+    assert ([left.status for left in report.residuals], tracker.issues[1]["title"]) == (["in_doubt"], "theirs")
+
+
+@pytest.mark.parametrize(("field", "declares"), [("title", True), ("body", True), ("body", False)])
+def test_a_change_between_the_call_and_its_second_read_is_not_taken_for_the_calls(
+    sagas: Countermand, tracker: Tracker, field: str, *, declares: bool
+) -> None:
+    edit = tracker.editing(sets=(lambda title: {"title": title}) if declares else None)
+    tracker.after_edit = lambda: tracker.update(1, {field: "theirs"})
+
+    rolled_back(sagas, lambda: edit(1, title="ours"))
+
+    assert tracker.issues[1][field] == "theirs"
+
+
+def test_with_versions_an_undo_loses_no_change_that_comes_while_it_runs(sagas: Countermand, tracker: Tracker) -> None:
+    def write(number: int, value: Issue, version: int) -> None:
+        if tracker.issues[number]["title"] == "ours":
+            tracker.update(number, {"title": "theirs"})
+        tracker.update(number, value, version)
+
+    edit = tracker.editing(write=write, version="version")
+
+    report = rolled_back(sagas, lambda: edit(1, title="ours"))
+
+    assert (tracker.issues[1]["title"], conflicts(report)) == ("theirs", [("title", "first", "ours", "theirs")])
+
+
+def test_sagas_that_change_one_object_take_turns(sagas: Countermand, tracker: Tracker) -> None:
+    edit = tracker.editing()
+    both_began = threading.Barrier(2)
+
+    def run(title: str) -> SagaReport:
+        return rolled_back(sagas, both_began.wait, lambda: edit(1, title=title), lambda: edit(1, body=title))
+
+    with ThreadPoolExecutor() as pool:
+        states = [report.state for report in pool.map(run, ["one", "other"])]
+
+    assert (states, tracker.state()) == (["compensated"] * 2, Tracker().state())
+
+
+@pytest.mark.parametrize(
+    "read",
+    [lambda number: None, lambda number: object(), lambda number: {"title": "x" * 300_000}],  # noqa: ARG005
+)
+def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker: Tracker, read: Any) -> None:
+    edit = tracker.editing(read=read, fields=None)
+
+    with pytest.raises((ToolRefused, SagaRolledBack), match="not run"), sagas.transaction():
+        edit(1, title="ours")
+
+    assert tracker.issues[1]["version"] == 1
+
+
+def test_an_approval_shows_the_current_values(sagas: Countermand, tracker: Tracker) -> None:
+    plain = create_agent(
+        says(asks("edit", number=1, title="ours"), "Done."),
+        [tracker.editing(approval="always")],
+        checkpointer=InMemorySaver(),
+    )
+    agent = sagas.wrap(plain, approvals="text")
+
+    (question,) = agent.invoke(GO, THREAD)["__interrupt__"]
+    agent.invoke(Command(resume="yes"), THREAD)
+
+    assert "The current values are title='first', body='', due=None." in question.value
+    assert tracker.issues[1]["title"] == "ours"
+
+
+def test_a_dry_run_shows_the_current_values(sagas: Countermand, tracker: Tracker) -> None:
+    with sagas.transaction(dry_run=True) as saga:
+        tracker.editing(fields=["title"])(1, title="ours")
+
+    assert [line.current for line in saga.report.plan] == [{"title": "first"}]
+    assert tracker.issues[1]["version"] == 1
+
+
+def test_a_declaration_that_cannot_work_is_refused(tracker: Tracker) -> None:
+    with pytest.raises(ToolDeclarationError, match="write must take 'value'"):
+        tracker.editing(write=lambda number: number)
+    with pytest.raises(ToolDeclarationError, match="must take 'version'"):
+        tracker.editing(version="version")
+
+
+async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: Tracker) -> None:
+    server = FastMCP("tracker")
+
+    @server.tool
+    def get_issue(number: int) -> Issue | None:
+        """Read an issue."""
+        return tracker.get(number)
+
+    @server.tool
+    def update_issue(number: int, title: str | None = None, body: str | None = None) -> str:
+        """Change an issue."""
+        tracker.update(number, {"title": title, "body": body})
+        return "updated"
+
+    tools = await load_tools(server)
+    update = restorable(
+        read=tools["get_issue"], write=tools["update_issue"], fields=["title", "body"], guarantees=PROMPT
+    )(tools["update_issue"])
+
+    async def change() -> None:
+        async with sagas.transaction():
+            await update.ainvoke({"number": 1, "title": "ours", "body": "ours"})
+            tracker.update(1, {"title": "theirs"})
+            raise LookupError
+
+    with pytest.raises(CountermandError) as raised:
+        await change()
+
+    assert isinstance(raised.value, SagaRolledBack)
+    assert (tracker.issues[1]["title"], tracker.issues[1]["body"]) == ("theirs", "")
+    assert conflicts(raised.value.report) == [("title", "first", "ours", "theirs")]
+
+
+# What has happened on a real Gitea with the obvious inverses.
+
+
+def test_a_new_object_is_deleted_if_it_is_untouched(sagas: Countermand, tracker: Tracker) -> None:
+    report = rolled_back(sagas, lambda: tracker.creating()("ours"))
+
+    assert (report.state, report.steps[0].verified, [*tracker.issues]) == ("compensated", True, [1, 2])
+
+
+def test_an_undo_with_the_wrong_id_deletes_no_other_object(sagas: Countermand, tracker: Tracker) -> None:
+    report = rolled_back(sagas, lambda: tracker.creating(by="id")("ours"))
+
+    assert (report.state, [*tracker.issues]) == ("needs_attention", [1, 2, 3])
+
+
+def test_a_new_object_with_a_persons_comment_is_not_deleted(sagas: Countermand, tracker: Tracker) -> None:
+    report = rolled_back(sagas, lambda: tracker.creating()("ours"), lambda: tracker.update(3, {"comments": 1}))
+
+    assert (3 in tracker.issues, conflicts(report)[0]) == (True, ("comments", None, 0, 1))
+
+
+def test_the_undo_of_a_put_leaves_what_was_there_before(sagas: Countermand, tracker: Tracker) -> None:
+    tracker.access["ada"] = "read"
+    grant = tracker.granting()
+
+    report = rolled_back(sagas, lambda: grant("ada", "write"), lambda: grant("bob", "write"))
+
+    assert (report.state, tracker.access) == ("compensated", {"ada": "read"})
+
+
+def test_an_old_value_that_the_provider_ignores_is_reported(sagas: Countermand, tracker: Tracker) -> None:
+    report = rolled_back(sagas, lambda: tracker.editing()(1, due="Monday"))
+
+    assert (report.state, tracker.issues[1]["due"]) == ("needs_attention", "Monday")
+    assert "has accepted the old value of due, but does not show it" in report.residuals[0].message

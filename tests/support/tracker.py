@@ -1,0 +1,108 @@
+# ruff: noqa: ANN401 - options are passed on as they are
+"""An issue tracker in memory, with the quirks that a real Gitea has shown, and tools that restore its issues."""
+
+import uuid
+from collections.abc import Callable
+from copy import deepcopy
+from datetime import timedelta
+from itertools import count
+from typing import Any
+
+from countermand import Guarantees, compensable, restorable
+from countermand.tools import SagaTool
+
+Issue = dict[str, Any]
+
+PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=1))
+"""So that no test waits five minutes for a late request."""
+
+
+class Tracker:
+    """Its issues have a ``number`` in its URLs, and another ``id``. It ignores null in an update.
+
+    Attributes:
+        after_edit: Runs between the next edit of the agent and its answer. If it raises, that answer is lost.
+        checks_versions: Whether it rejects a write with an old version.
+    """
+
+    def __init__(self) -> None:
+        self.issues: dict[int, Issue] = {}
+        self.access: dict[str, str] = {}
+        self.after_edit: Callable[[], object] = lambda: None
+        self.checks_versions = True
+        self._name = uuid.uuid4().hex
+        self._numbers = count(1)
+        self.create("first")
+        self.create("second")
+
+    def create(self, title: str) -> Issue:
+        number = next(self._numbers)
+        self.issues[number] = {"title": title, "body": "", "due": None, "comments": 0, "version": 1}
+        return {"number": number, "id": number - 1}
+
+    def get(self, number: int) -> Issue | None:
+        return deepcopy(self.issues.get(number))
+
+    def update(self, number: int, value: Issue, version: int | None = None) -> None:
+        issue = self.issues[number]
+        if self.checks_versions and version not in {None, issue["version"]}:
+            raise ConnectionError("412 Precondition Failed")
+        issue |= {name: field for name, field in value.items() if field is not None}
+        issue["version"] += 1
+
+    def delete(self, number: int) -> None:
+        self.issues.pop(number, None)
+
+    def state(self) -> object:
+        """What a person sees."""
+        return {number: {**issue, "version": None} for number, issue in self.issues.items()} | {0: self.access}
+
+    def editing(self, **options: Any) -> SagaTool:
+        """The tool ``edit``, which is restorable."""
+        declared: Any = {
+            # Sagas of other tests may still hold the locks of their trackers.
+            "locks": f"{self._name}:{{number}}",
+            "read": self.get,
+            "write": lambda number, value: self.update(number, value),  # noqa: PLW0108 - without the version
+            "fields": ["title", "body", "due"],
+            "guarantees": PROMPT,
+        }
+
+        @restorable(**declared | options)
+        def edit(number: int, title: str | None = None, body: str | None = None, due: str | None = None) -> str:
+            self.update(number, {"title": title, "body": body, "due": due})
+            after_edit = self.after_edit
+            self.after_edit = lambda: None
+            after_edit()
+            return "edited"
+
+        return edit
+
+    def creating(self, by: str = "number", *, reads: bool = True) -> SagaTool:
+        """The tool ``create``, whose undo finds the issue by this field of its result."""
+
+        def read(result: Issue) -> Issue | None:
+            return self.get(result[by])
+
+        def undo(result: Issue) -> None:
+            self.delete(result[by])
+
+        @compensable(undo=undo, read=read if reads else None, guarantees=PROMPT)
+        def create(title: str) -> Issue:
+            return self.create(title)
+
+        return create
+
+    def granting(self) -> SagaTool:
+        """The tool ``grant``, which creates or replaces a user's access, as a PUT does."""
+
+        def grant(user: str, value: str) -> None:
+            self.access[user] = value
+
+        def read(user: str) -> str | None:
+            return self.access.get(user)
+
+        def revoke(user: str) -> None:
+            del self.access[user]
+
+        return restorable(read=read, write=grant, delete=revoke, guarantees=PROMPT)(grant)
