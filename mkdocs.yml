@@ -47,6 +47,7 @@ nav:
       - docs/guides/not-twice.md
       - docs/guides/agent-server.md
       - docs/guides/write-a-tool.md
+      - docs/guides/restorable.md
       - docs/guides/sql-tools.md
       - docs/guides/file-tools.md
       - docs/guides/real-providers.md

@@ -1,4 +1,6 @@
 from countermand.saga.audit.log import AuditLog as AuditLog
+from countermand.saga.model.conflicts import Conflict as Conflict
+from countermand.saga.model.conflicts import Difference as Difference
 from countermand.saga.model.errors import NoTransaction as NoTransaction
 from countermand.saga.model.errors import PolicyRefused as PolicyRefused
 from countermand.saga.model.errors import SagaFailed as SagaFailed

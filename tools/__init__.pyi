@@ -5,9 +5,11 @@ from countermand.saga.model.options import ToolOptions as ToolOptions
 from countermand.saga.model.pending import Queued as Queued
 from countermand.saga.model.tool import Declared as Declared
 from countermand.saga.model.tool import Tool as Tool
+from countermand.saga.model.tool import Tracking as Tracking
 from countermand.saga.model.types import Effect as Effect
 from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
+from countermand.saga.model.types import Snapshot as Snapshot
 from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.langchain.results import ExternalResult as ExternalResult
 from countermand.tools.langchain.saga_tool import SagaTool as SagaTool

@@ -35,7 +35,9 @@ from countermand.tools.results import Results, failure_in, has_fields_as_dict
 _WHOLE = ""
 """The name of the only field of a value that is no object, such as a text."""
 
-_FIRST_PAUSE, _LONGEST_LOOK = 0.1, 5.0
+_FIRST_PAUSE = 0.1
+_LONGEST_PAUSE = 1.0
+_LONGEST_LOOK = 5.0
 """Seconds between two looks at a write that does not show yet, and in all."""
 
 _OF_CALL = {"args", "call", "principal"}
@@ -95,10 +97,10 @@ class _Reader:
         """Read until a write shows, for a few seconds at most. Returns the last reading."""
         pause = _FIRST_PAUSE
         waited = 0.0
-        while not is_shown(reading := await self.read(values)) and waited + pause <= _LONGEST_LOOK:
+        while not is_shown(reading := await self.read(values)) and waited < _LONGEST_LOOK:
             await asyncio.sleep(pause)
             waited += pause
-            pause *= 2
+            pause = min(2 * pause, _LONGEST_PAUSE)
         return reading
 
 

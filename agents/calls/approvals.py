@@ -26,7 +26,7 @@ from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.langgraph_internals import names_interrupts, new_interrupt
-from countermand.agents.calls.positions import Position
+from countermand.agents.calls.positions import CALLED, Position
 from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Frozen, JsonObject
@@ -122,10 +122,10 @@ class SpokenQuestion:
 
 
 def _are_in_parallel_tasks(one: Position, other: Position) -> bool:
-    """Whether two positions first differ in their tasks within one graph."""
+    """Whether two positions first differ in their tasks within one graph. A ``@task`` counts as part of its caller."""
     for own, theirs in zip(one, other, strict=False):
         if own != theirs:
-            return own.graph == theirs.graph
+            return own.graph == theirs.graph != CALLED
     return False
 
 

@@ -84,7 +84,7 @@ def interrupts_by_task(saved: CheckpointTuple) -> dict[str, tuple[Interrupt, ...
 
 
 def interrupt_writes(interrupts: tuple[Interrupt, ...]) -> Sequence[tuple[str, object]]:
-    """The writes that replace a task's interrupts. If a task is left with none, LangGraph 1.2 needs ids with answers."""
+    """The writes that replace a task's interrupts. Once a task has none, LangGraph 1.2 needs ids with answers."""
     return ((_INTERRUPT, interrupts),)
 
 

@@ -103,6 +103,7 @@ def grant(repo: str, user: str, permission: str) -> None:
     undo=lambda repo, result: send("DELETE", f"{repo}/issues/{result['number']}"),
     read=lambda repo, result: get(f"{repo}/issues/{result['number']}"),
     fields=["title", "body", "state", "labels", "assignees", "comments"],
+    guarantees=DIRECT,
 )
 def open_issue(repo: str, title: str) -> dict:
     """Open an issue."""
@@ -113,6 +114,7 @@ def open_issue(repo: str, title: str) -> dict:
     undo=lambda repo, result: send("DELETE", f"{repo}/issues/comments/{result['id']}"),
     read=lambda repo, result: get(f"{repo}/issues/comments/{result['id']}"),
     fields=["body"],
+    guarantees=DIRECT,
 )
 def comment(repo: str, number: int, body: str) -> dict:
     """Comment on an issue."""

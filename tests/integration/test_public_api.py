@@ -18,8 +18,8 @@ PUBLIC = {
         IdempotencyError KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring Overloaded PartlyDone
         Pending Plan
         PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Settings StepContext Team ToolRefused
-        ToolUnavailable Toolset TransactionBlock Trust Undone abort_transaction callback_url compensable irreversible
-        read_only transaction
+        ToolUnavailable Toolset TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable
+        irreversible read_only restorable transaction
     """,
     "countermand.agents": """
         Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
@@ -30,13 +30,14 @@ PUBLIC = {
         Cipher Connection ContextCache Feed
     """,
     "countermand.saga": """
-        ApprovalRequest AuditLog Cause CauseKind Compensation LockWait ModelCost NoTransaction Outcome PendingStep
+        ApprovalRequest AuditLog Cause CauseKind Compensation Conflict Difference LockWait ModelCost NoTransaction
+        Outcome PendingStep
         PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaOptions SessionState StepReport
         TemporalUnreachable ToolMissing Usage Used Verdict served_tools
     """,
     "countermand.tools": """
         Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
-        SagaTool Tool ToolDeclarationError ToolOptions
+        SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer

@@ -118,6 +118,16 @@ COMMITTED = {
         graph(1, node(2, Option.HANDLER, ask(3), call(4))), User(is_served=True), error("before 3")
     ),
     "LangGraph rejects a resume": Case(graph(1, node(2, call(3), ask(4))), User(at_pause="rejected input")),
+    "LangGraph rejects a resume while an approval in words is open": Case(
+        graph(1, node(2, call(3, "pay"))), User(answers="bare", at_pause="rejected input", approvals="text")
+    ),
+    **{
+        f"parallel tasks ask in words, {number}": Case(
+            entrypoint(1, gather(2, task(3, task(4, call(5, "pay"))), task(6, call(7, "pay")))),
+            replace(ASYNC, approvals="text"),
+        )
+        for number in range(2)
+    },
     "a call answers after its node's timeout": Case(
         graph(1, node(2, Option.RETRY, Option.TIMEOUT, call(3))), ASYNC, (Fault(Trouble.STALL, PROVIDER),)
     ),

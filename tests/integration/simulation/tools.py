@@ -10,10 +10,11 @@ from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.retries import LATE_WINDOW
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from countermand.tools import ProbeAnswer
+from countermand.tools.restoring import Access, with_restore
 from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0
@@ -160,6 +161,33 @@ def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C90
     return replace(tool, forward=forward, probe=probe, undo=undo if tool.undo else None)
 
 
+def _restorable(tool: Tool[Given, Made]) -> AnyTool:
+    """Its call changes an object of its own. Its reads lag like any probe, and its undo's writes may get lost."""
+
+    async def read(call: StepContext) -> dict[str, bool]:
+        provider = providers.get()
+
+        def look() -> bool:
+            is_shown = provider.search(call.step_key) is not None
+            if call.key != call.step_key and provider.find(call.step_key) and not is_shown:
+                # The undo sees nothing to do. Only a later check notices the change, and no undo waits for that.
+                provider.unordered.add(call.step_key)
+            return is_shown
+
+        return {"changed": await provider.request(call.key, look, latest=4, refusable=False)}
+
+    async def write(call: StepContext, value: dict[str, bool]) -> None:
+        assert value == {"changed": False}
+        provider = providers.get()
+        undo = partial(provider.undo, call.step_key, keyed=False, tombstone=False)
+        await provider.request(call.key, undo, latest=4, refusable=False)
+
+    async def sets() -> dict[str, bool]:
+        return {"changed": True}
+
+    return with_restore(tool, Access(read=read, write=write, sets=sets))
+
+
 PENDING = (
     _finishing_later(_tool("sim_authorize")),
     _finishing_later(_tool("sim_build", fenced=False)),
@@ -184,6 +212,7 @@ REVERSIBLE = (
     _tool("sim_rent", probed=False, fenced=False),
     _tool("sim_enrol", keyed=False, fenced=False),
     _tool("sim_write", keyed=False, probed=False, fenced=False),
+    _restorable(_tool("sim_update", keyed=False, fenced=False)),
     _tool("sim_look_up", Effect.READ),
     _tool("sim_search", Effect.READ, slow=True),
     *PENDING,

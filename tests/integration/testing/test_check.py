@@ -20,6 +20,7 @@ from langchain_core.tools import BaseTool, tool
 from countermand import Countermand, CountermandError, Guarantees, ToolRefused, compensable, irreversible, read_only
 from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, ScriptedModel, check
 from countermand.tools import SagaTool
+from tests.support.tracker import Tracker
 
 FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 SOON = timedelta(milliseconds=1)
@@ -443,3 +444,80 @@ def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> 
 
     assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
     assert agency.rows == {}
+
+
+def check_tracker(tracker: Tracker, declared: SagaTool, args: dict[str, Any], fault: Fault, **options: Any) -> str:
+    """What ``check`` says about one call of a tracker's tool; empty if it passes."""
+    sagas = Countermand(declared, name="tracker")
+    agent = sagas.wrap(create_agent(ScriptedModel.calling(declared.name, args), [declared]))
+    try:
+        check(agent, "Go", state=tracker.state, faults=[fault], **options)
+    except CheckFailed as failed:
+        return str(failed.report)
+    return ""
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("reads", [False, True])
+def test_an_undo_that_deletes_a_persons_comment_is_found(*, reads: bool) -> None:
+    tracker = Tracker()
+
+    def comment() -> None:
+        tracker.update(max(tracker.issues), {"comments": 1})
+
+    said = check_tracker(
+        tracker, tracker.creating(reads=reads), {"title": "ours"}, Fault.EDITED_MEANWHILE, edit=comment
+    )
+
+    assert not said if reads else "create: its undo erases a person's change" in said
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("checks_versions", [False, True])
+def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> None:
+    tracker = Tracker()
+    tracker.checks_versions = checks_versions
+    edit = tracker.editing(
+        write=lambda number, value, version: tracker.update(number, value, version), version="version"
+    )
+
+    said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, Fault.STALE_VERSION)
+
+    assert not said if checks_versions else "edit: the provider takes a write with an old version" in said
+
+
+def removes_earlier_access(tracker: Tracker) -> tuple[SagaTool, dict[str, Any]]:
+    tracker.access["ada"] = "read"
+
+    def revoke(user: str) -> None:
+        tracker.access.pop(user, None)
+
+    @compensable(undo=revoke)
+    def grant(user: str) -> None:
+        tracker.access[user] = "write"
+
+    return grant, {"user": "ada"}
+
+
+WRONG_INVERSES: dict[str, Callable[[Tracker], tuple[SagaTool, dict[str, Any]]]] = {
+    "an id for a number": lambda tracker: (tracker.creating(by="id", reads=False), {"title": "ours"}),
+    "an id for a number, with read": lambda tracker: (tracker.creating(by="id"), {"title": "ours"}),
+    "a DELETE for a PUT": removes_earlier_access,
+    "null is ignored": lambda tracker: (tracker.editing(), {"number": 1, "due": "Monday"}),
+}
+
+
+@pytest.mark.sampled(every=4)
+@pytest.mark.parametrize("name", WRONG_INVERSES)
+def test_an_obvious_inverse_that_is_wrong_is_found(name: str) -> None:
+    tracker = Tracker()
+
+    assert check_tracker(tracker, *WRONG_INVERSES[name](tracker), Fault.NONE)
+
+
+@pytest.mark.full_only(like="test_its_repair_passes")
+def test_a_restorable_tool_passes_every_fault() -> None:
+    tracker = Tracker()
+    edit = tracker.editing()
+
+    assert [check_tracker(tracker, edit, {"number": 1, "title": "ours"}, fault) for fault in Fault] == [""] * len(Fault)

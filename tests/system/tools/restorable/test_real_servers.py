@@ -1,7 +1,6 @@
 """``restorable`` on servers that we did not write, with the tools of ``examples/restorable``. The servers judge."""
 
 import asyncio
-import os
 import runpy
 import sys
 from collections import Counter
@@ -54,7 +53,7 @@ def test_an_example_leaves_everything_as_it_was(
 async def test_random_runs_lose_no_change_of_a_person(server: str, tmp_path: Path, full: bool) -> None:
     site = SITES[server]()
     before: dict[str, State] = {}
-    for run in (f"run-{number:03}" for number in range(int(os.environ.get("RUNS", 500 if full else 6)))):
+    for run in (f"run-{number:03}" for number in range(500 if full else 6)):
         site.prepare(run)
         before[run] = site.state(run)
         (tmp_path / f"{run}.request").touch()
