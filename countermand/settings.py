@@ -222,6 +222,7 @@ class Settings(BaseSettings):
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."
     )
+    web_url: str = Field(default="", description="The address of the web page, to which notifications link.")
     callback_base_url: str = Field(default="", description="The address at which providers reach countermand web.")
     callback_secret: SecretStr = Field(
         default=SecretStr(""),

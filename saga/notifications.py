@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Literal, cast
 
+from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
@@ -35,6 +36,7 @@ class Notification(Frozen):
     kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog"]
     title: str
     body: Text
+    page: str = Field(default="", exclude_if=lambda page: not page, description="Its path on the web page.")
 
 
 async def notify(notification: Notification, *, once_per: str) -> None:
@@ -67,9 +69,13 @@ async def _start(notification: Notification, workflow_id: str) -> None:
 
 
 class Notifier(Interceptor):
-    """Holds the receivers of a worker's notifications. Raises ``CountermandError`` if a URL is invalid."""
+    """Holds the receivers of a worker's notifications. Raises ``CountermandError`` if a URL is invalid.
 
-    def __init__(self, urls: Sequence[str]) -> None:
+    With the address of the web page, ``site``, notifications link to it.
+    """
+
+    def __init__(self, urls: Sequence[str], site: str = "") -> None:
+        self._site = site.rstrip("/")
         # It loads over a hundred plugins, which a worker without URLs does not need.
         with needs_extra("notifications", "sending notifications"):
             from apprise import Apprise  # noqa: PLC0415
@@ -93,10 +99,15 @@ class Notifier(Interceptor):
         """Send a notification to the receivers that no earlier attempt has reached."""
         reached: set[int] = set(activity.info().heartbeat_details)
         severity = _SEVERITIES.get(notification.kind, "failure")
+        body = (
+            f"{notification.body}\n{self._site}{notification.page}"
+            if self._site and notification.page
+            else notification.body
+        )
         for number in sorted(self._receivers.keys() - reached):
             send = cast("Callable[[str, str, str], object]", self._receivers[number].notify)
             with without_logs_of("apprise"):
-                if await asyncio.to_thread(send, notification.body, notification.title, severity):
+                if await asyncio.to_thread(send, body, notification.title, severity):
                     reached.add(number)
             activity.heartbeat(*reached)
         if missed := self._receivers.keys() - reached:

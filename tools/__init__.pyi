@@ -2,6 +2,8 @@ from countermand.saga.model.errors import ToolDeclarationError as ToolDeclaratio
 from countermand.saga.model.options import EffectStatus as EffectStatus
 from countermand.saga.model.options import ListedEffect as ListedEffect
 from countermand.saga.model.options import ToolOptions as ToolOptions
+from countermand.saga.model.outlook import Cell as Cell
+from countermand.saga.model.outlook import Outlook as Outlook
 from countermand.saga.model.pending import Queued as Queued
 from countermand.saga.model.tool import Declared as Declared
 from countermand.saga.model.tool import Tool as Tool

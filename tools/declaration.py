@@ -15,6 +15,7 @@ from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, Tool
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.locks import FIELD
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
@@ -199,8 +200,8 @@ def _with_owns(tool: Tool[ArgsT, ResultT], callbacks: dict[str, Callback]) -> To
 class Declaration:
     """The arguments of a decorator; see ``compensable``.
 
-    ``access``: how it reads and writes its object. ``forwards``: the tool only passes its calls on to a server, as an
-    MCP tool does.
+    ``access``: how it reads and writes its object. ``preview``: how a kit's tool looks at a committed call.
+    ``forwards``: the tool only passes its calls on to a server, as an MCP tool does.
     """
 
     effect: Effect
@@ -216,6 +217,7 @@ class Declaration:
     record: Callable[[Any], object] | None = None
     forwards: bool = False
     access: Access | None = None
+    preview: Callable[[StepContext], Awaitable[Outlook]] | None = None
 
     @property
     def can_look_up(self) -> bool:
@@ -285,6 +287,8 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     if isinstance(cost, Cost):
         price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
         cost = replace(cost, price=_price(price))
+    if (look := declared.preview) is not None:
+        tool = replace(tool, preview=lambda call, _args, _result: look(call))
     options = declared.options
     if declared.access is not None and declared.undo is None:
         tool = with_restore(tool, declared.access)

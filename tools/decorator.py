@@ -3,6 +3,7 @@
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from pydantic import BaseModel
@@ -11,6 +12,7 @@ from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.options import Cost, Guarantees, ToolOptions
+from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
@@ -33,6 +35,10 @@ class Decorator:
 
     def __init__(self, declared: Declaration) -> None:
         self._declared = declared
+
+    def with_preview(self, preview: Callable[[StepContext], Awaitable[Outlook]]) -> "Decorator":
+        """For the SQL and file kits: a copy whose tools look at their committed calls with ``preview``."""
+        return Decorator(replace(self._declared, preview=preview))
 
     @overload
     def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...

@@ -4,6 +4,7 @@ Each call has a folder under its key, with copies of its files and a ``_Record``
 effect, completed after it, and remains as a tombstone that refuses a late call.
 """
 
+import asyncio
 import fcntl
 import os
 import re
@@ -26,6 +27,7 @@ from countermand._files import make_private_folder
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.options import Guarantees
+from countermand.saga.model.outlook import Cell, Outlook
 from countermand.saga.model.types import StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.langchain.saga_tool import error_in, text_of
@@ -104,14 +106,15 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
     }
     schema = create_model(schema.__name__, __base__=schema, idempotency_key=str, **fields)
     prefix = re.sub("[{}]", "_", f"file:{root}{'' if virtual else '/'}")
-    return compensable(
+    declare = compensable(
         undo=restore_files,
         probe=_find,
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
         cost="free",
         alternatives=tool.args.keys() - changes,
         locks=[f"{prefix}{{{name}}}" for name in changes],
-    )(StructuredTool(name=tool.name, description=tool.description, args_schema=schema, func=run))
+    ).with_preview(_preview)
+    return declare(StructuredTool(name=tool.name, description=tool.description, args_schema=schema, func=run))
 
 
 class _Record(BaseModel):
@@ -210,15 +213,7 @@ def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> Non
     without_folder = [path for path in stale if not path.parent.is_dir()]
     if changed := [path for path in compared if now[path] != record.after.get(path) or path in without_folder]:
         conflict = Conflict.of(
-            [
-                Difference(
-                    name=str(path),
-                    old=record.before[path] or None,
-                    ours=record.after.get(path) or None,
-                    current=now[path] or None,
-                )
-                for path in changed
-            ],
+            [_difference(record, path, now) for path in changed],
             can_be_overwritten=not without_folder and _NO_FILE not in now.values(),
         )
         if overwrite is None or overwrite != conflict.fingerprint:
@@ -241,6 +236,25 @@ def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> Non
     _Record().save(folder, phase="closed")
     for saved in folder.glob("[0-9]"):
         saved.unlink()
+
+
+async def _preview(call: StepContext) -> Outlook:
+    def look() -> Outlook:
+        with _opened(call.step_key) as (folder, record):
+            if record.phase == "new":
+                raise ToolRefused(
+                    f"the call's copies are not in {folder}: they have expired, or are on another machine"
+                )
+            now = record.now()
+            differences = [_difference(record, path, now) for path in now]
+            return Outlook(is_gone=not differences, cells=tuple(Cell.of("file", each) for each in differences))
+
+    return await asyncio.to_thread(look)
+
+
+def _difference(record: _Record, path: Path, now: Mapping[Path, str]) -> Difference:
+    ours = record.after.get(path)
+    return Difference(name=str(path), old=record.before[path] or None, ours=ours or None, current=now[path] or None)
 
 
 def _find(key: str) -> str | None:

@@ -26,6 +26,7 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.outlook import Cell, Outlook, mark, references_in
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
@@ -157,6 +158,7 @@ def with_restore(tool: AnyTool, access: Access) -> AnyTool:
         undo=restorer.undo,
         undo_name=f"{tool.name}.restore",
         probe=restorer.probe,
+        preview=restorer.preview,
         reads_first=True,
         tracking=Tracking(
             before=restorer.before,
@@ -252,6 +254,31 @@ class _Restorer:
         else:
             await self._undo_update(call, values, change, reading.fields)
         return Undone(effective=True)
+
+    async def preview(self, call: StepContext, args: BaseModel, _result: BaseModel | None) -> Outlook:
+        if call.snapshot is None:
+            raise ToolRefused("the value before the call is not known")
+        current = (await self._reader.read(values_for(args, call))).fields
+        change = await self._change(call, args, call.snapshot, current)
+        owner: JsonValue = [*call.locks] or call.step_key
+        # A field that the call has not changed counts too, if the undo is to delete its object.
+        names = [*{**(change.ours or {}), **(current or {})}] if change.old is None else [*change.old]
+        differences = [
+            Difference(
+                name=name,
+                old=(change.old or {}).get(name),
+                ours=(change.ours or {}).get(name),
+                current=(current or {}).get(name),
+            )
+            for name in names
+        ]
+        is_deleted = current is None and change.old and not (change.deletes and self._has_all_fields)
+        return Outlook(
+            is_gone=not differences,
+            cells=tuple(Cell.of(owner, each) for each in differences),
+            obstacle="its object was deleted" if is_deleted else "",
+            changes=tuple(mark(["lock", name]) for name in call.locks),
+        )
 
     async def write_stale(self, call: StepContext, args: BaseModel) -> bool:
         """Write the current value with the version from before the call. Returns False if the provider accepts that."""
@@ -411,7 +438,7 @@ def with_guarded_undo(tool: AnyTool, access: Access, results: Results) -> AnyToo
         return await creation.undo(call, args, recorded)
 
     undo.__doc__ = tool.undo.__doc__
-    return replace(tool, undo=undo, tracking=Tracking(after=creation.after))
+    return replace(tool, undo=undo, preview=creation.preview, tracking=Tracking(after=creation.after))
 
 
 class _Creation:
@@ -451,6 +478,20 @@ class _Creation:
         if (await self._reader.read_until(values, lambda reading: reading.fields != current)).fields == current:
             raise ToolRefused(for_developer("the undo has not changed the object", "check the id that the undo takes"))
         return undone
+
+    async def preview(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Outlook:
+        if recorded is None:
+            return Outlook(has_looked=False)
+        current = (await self._reader.read(self._values(call, args, recorded))).fields
+        if current is None:
+            return Outlook(is_gone=call.snapshot is not None, has_looked=call.snapshot is not None)
+        made = tuple(references_in(recorded.model_dump(mode="json")))
+        try:
+            _check_untouched(call, call.snapshot and call.snapshot.after, current)
+        except UndoConflict as error:
+            obstacle = f"somebody else has changed {error.conflict.names}"
+            return Outlook(obstacle=obstacle, differences=error.conflict.differences, changes=made)
+        return Outlook(changes=made)
 
     def _values(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> dict[str, object]:
         result = self._results.restore(recorded) if recorded is not None and self._from_result else None

@@ -189,6 +189,7 @@ class Transaction:
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
         threads: The threads that it has run on.
         remains: What those threads must not do again.
+        thread_id: The thread of its first run that has one.
         asked_in_words: By run, the approval for which it waits, with ``approvals="text"``.
         key: The idempotency key by which it has found its saga.
         first: If it repeats a request, the outcome of the first. It then makes no call.
@@ -213,6 +214,7 @@ class Transaction:
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.earlier, self.carried = SessionState(), Carried()
         self.unfinished: set[object] = set()
+        self.thread_id = ""
         self.threads: dict[object, Reader] = {}
         self.remains, self.decisions = Remains(), Decisions(engine)
         self.asked_in_words: dict[str, SpokenQuestion] = {}
@@ -278,6 +280,7 @@ class Transaction:
             lease=self._lease,
             policy=self.options.policy or Policy(),
             principal=principal,
+            thread=self.thread_id,
             rollback=self.options.rollback,
         )
         try:
@@ -376,6 +379,7 @@ class Transaction:
                 lease=self._lease,
                 policy=self.options.policy or Policy(),
                 principal=principal,
+                thread=self.thread_id,
                 earlier=self.earlier,
                 carried=self.carried,
                 rollback=self.options.rollback,

@@ -81,6 +81,8 @@ class Run:
         served = self.transaction.served if owns else None
         # A dry run must not continue or settle the sagas of its thread.
         self.thread = None if served or self.transaction.options.dry_run else Thread.of(start.graph, config)
+        if self.thread and not self.transaction.thread_id:
+            self.transaction.thread_id = self.thread.id
         self._served_thread = Thread.of(start.graph, config) if served else None
         self.transaction.graph_tools.use(start.graph)
         self.delivery = Delivery(self.transaction, self.thread, start, undoes=options.on_fork == "undo")

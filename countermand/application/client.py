@@ -57,6 +57,8 @@ from countermand.settings import Settings
 if TYPE_CHECKING:
     from countermand.agents.swarm.report import LineReport
     from countermand.application.conversation import Conversation
+    from countermand.saga.revocation.client import Revocation
+    from countermand.saga.revocation.selection import Selection
 
 _engines = Engines()
 
@@ -517,10 +519,52 @@ class Countermand:
             tools_of(client).named(step.tool)
         return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
 
+    async def apreview_revoke(self, selection: "Selection", *, by: str) -> "Revocation":
+        """Show what revoking some committed sagas would do. Nothing changes until ``confirm_revoke``.
+
+        Args:
+            selection: The sagas. For a customer, set its ``user``.
+            by: Who asks, for the audit log.
+
+        Raises:
+            NotRevocable: No committed saga matches.
+
+        Example::
+
+            with sagas.transaction() as saga:
+                book_flight("Oslo")
+            preview = await sagas.apreview_revoke(Selection(id=saga.id), by="grace")
+            report = await sagas.aconfirm_revoke(preview.id, by="grace", reason="booked twice")
+            assert report.done.sagas == {"compensated": 1}
+        """
+        from countermand.saga.revocation.client import preview_revoke
+
+        role = "customer" if selection.user == by else "operator"
+        return await preview_revoke(await self.client(), selection, actor=f"{role}:{checked_id('by', by)}")
+
+    async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "Revocation":
+        """Revoke the sagas that a preview has promised to undo, and wait for the report. A repeat undoes nothing more.
+
+        Args:
+            preview_id: The ``id`` of the preview. Check first that it is that of your user.
+            by: Who confirms, for the audit log.
+            reason: The reason, for the audit log.
+
+        Raises:
+            NotRevocable: The preview has expired or has nothing to undo, or ``four_eyes`` needs another person.
+        """
+        from countermand.saga.revocation.client import confirm_revoke, read_status
+
+        client = await self.client()
+        role = "customer" if (await read_status(client, preview_id)).selection.user == by else "operator"
+        return await confirm_revoke(client, preview_id, actor=f"{role}:{checked_id('by', by)}", reason=reason)
+
     run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)
     lookup = blocking(alookup)
     revoke = blocking(arevoke)
+    preview_revoke = blocking(apreview_revoke)
+    confirm_revoke = blocking(aconfirm_revoke)
 
     async def client(self) -> Client:
         """Return its Temporal client, for use with ``countermand.operations``. Connects if necessary.

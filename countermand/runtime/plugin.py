@@ -48,6 +48,8 @@ from countermand.saga.recovery.completions import CompletionDelivery, deliver_co
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.revocation.job import RevocationJob, read_preview, revoke_chosen
+from countermand.saga.revocation.selection import choose_sagas
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
@@ -83,6 +85,7 @@ class CountermandPlugin(SimplePlugin):
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
         notify: Apprise URLs to notify when a person must act. Give all workers of a task queue the same ones.
+        site: The address of the web page, to which those notifications link.
         prices: Prices of models that replace the list prices.
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
@@ -108,6 +111,7 @@ class CountermandPlugin(SimplePlugin):
         feed: Feed | None = None,
         audit: AuditLog | None = None,
         notify: Sequence[str] = (),
+        site: str = "",
         prices: Prices | None = None,
         cipher: Cipher | None = None,
         checkpointer: BaseCheckpointSaver[Any] | None = None,
@@ -119,7 +123,7 @@ class CountermandPlugin(SimplePlugin):
         self.graphs = GraphHost(served, self.conversations, feed, prices or {})
         contexts = ContextActivities(self.conversations)
         audit_writers = [AuditWriter(audit)] if audit else []
-        notifiers = [Notifier(notify)] if notify else []
+        notifiers = [Notifier(notify, site)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = langsmith_tracers()
         records = [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention)] if audit else []
@@ -136,6 +140,7 @@ class CountermandPlugin(SimplePlugin):
                 Swarm,
                 StoredData,
                 UndoSaga,
+                RevocationJob,
                 ResidualsWorkflow,
                 CompletionDelivery,
                 LimitsWorkflow,
@@ -157,6 +162,9 @@ class CountermandPlugin(SimplePlugin):
                 read_page,
                 read_end,
                 sweep_activity,
+                choose_sagas,
+                read_preview,
+                revoke_chosen,
                 steps_of_all_runs,
                 newest_run,
                 find_action,

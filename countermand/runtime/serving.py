@@ -76,6 +76,7 @@ async def serving(
             feed=Feed(redis),
             audit=audit,
             notify=settings.notify_urls.get_secret_value().split(),
+            site=settings.web_url,
             prices=prices,
             checkpointer=checkpoints,
             cipher=cipher,

@@ -27,7 +27,7 @@ from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
-from countermand.saga.model.activity_inputs import price_name, probe_name, read_name
+from countermand.saga.model.activity_inputs import preview_name, price_name, probe_name, read_name
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
@@ -207,6 +207,7 @@ class ProviderQueues(Interceptor):
                     tool.name: (queue, calls),
                     price_name(tool): (queue, calls),
                     read_name(tool): (queue, calls),
+                    preview_name(tool.name): (queue, calls),
                 }
                 self._routes |= {name: (queue, UNDO) for name in (tool.undo_name, probe_name(tool)) if name}
 

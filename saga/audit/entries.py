@@ -179,10 +179,12 @@ class ResidualEntry(EntryBase):
 
 
 class RevokeEntry(EntryBase):
-    """A committed saga was revoked."""
+    """A committed saga was revoked. A ``job`` adds one entry for its requester, and one for whoever else confirmed."""
 
     kind: Literal["revoke"] = "revoke"
     reason: Salted | None = None
+    job: str | None = Field(default=None, exclude_if=lambda job: job is None)
+    selection: Salted | None = Field(default=None, exclude_if=lambda selection: selection is None)
 
 
 class RestoreEntry(EntryBase):

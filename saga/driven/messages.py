@@ -103,6 +103,7 @@ class OpenTransaction(Frozen):
     Attributes:
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
+        thread: The thread of the graph that it runs, by which it can be chosen for a revocation.
         earlier: What the client's earlier transactions did.
         carried: If this saga finishes the run of one that stopped after its pivot, that saga's calls and expenses.
         rollback: What undoes its finished calls.
@@ -113,6 +114,7 @@ class OpenTransaction(Frozen):
     lease: timedelta = Field(gt=timedelta())
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     session: str | None = None
+    thread: str = Field(default="", exclude_if=not_)
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionState = SessionState()

@@ -74,7 +74,11 @@ class ApplicationSaga:
     def __init__(self, start: OpenTransaction) -> None:
         self._start = start
         self._saga = Executor(
-            start.options, principal=start.principal, session=start.session, keeps_calls=self._keeps_calls
+            start.options,
+            principal=start.principal,
+            session=start.session,
+            thread=start.thread,
+            keeps_calls=self._keeps_calls,
         )
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
         self._guard.spending.carried = start.carried

@@ -23,6 +23,7 @@ from countermand.saga.model.activity_inputs import (
     UNAVAILABLE,
     CallFailure,
     OwnsInput,
+    PreviewInput,
     PriceInput,
     ProbeOutput,
     StepInput,
@@ -30,6 +31,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
     owns_name,
+    preview_name,
     price_name,
     probe_name,
     read_name,
@@ -46,6 +48,7 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.ids import execution_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
+from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
@@ -116,6 +119,7 @@ def activities_of(
         made[tool.name] = _forward(tool, watcher, attempts)
         if tool.undo_name:
             made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
+            made[preview_name(tool.name)] = _preview(tool, attempts)
         if tool.probe or tool.effect is Effect.READ:
             made[probe_name(tool)] = _probe(tool, attempts)
         if tool.tracking and tool.tracking.before:
@@ -400,6 +404,30 @@ def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
         )
 
     return probe
+
+
+def _preview(tool: AnyTool, attempts: Attempts) -> Activity:
+    @activity.defn(name=preview_name(tool.name))
+    async def preview(given: PreviewInput) -> Outlook:
+        async with _attempt(attempts):
+            record = await read_closed(activity.client(), given.saga_id, given.execution)
+            steps = [step for step in record.steps if step.no == given.step_no] if record else []
+            if not steps or steps[0].left_out is not None:
+                raise ToolRefused("its record has expired, or was erased")
+            step = steps[0]
+            if not step.in_effect:
+                return Outlook(is_gone=True)
+            await check_environment(step.call)
+            call = step.call.model_copy(update={"snapshot": step.snapshot})
+            args = _recorded_args(tool, step.args)
+            if tool.preview is not None:
+                return await tool.preview(
+                    call, args, None if step.result is None else _readable_result(tool, step.result)
+                )
+            answer = (await tool.probe(call, args)).answer if tool.probe else ProbeAnswer.UNKNOWN
+            return Outlook(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
+
+    return preview
 
 
 def _price(tool: AnyTool, attempts: Attempts) -> Activity:

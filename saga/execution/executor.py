@@ -53,6 +53,7 @@ class Executor:
         *,
         principal: Principal = ANONYMOUS,
         session: str | None = None,
+        thread: str = "",
         recovered: tuple[str, list[Step]] | None = None,
         finishes_after_pivot: bool = False,
         keeps_calls: Callable[[], bool] = lambda: False,
@@ -64,6 +65,7 @@ class Executor:
         self.options = options or SagaOptions()
         self.principal = steps[0].call.principal if steps else principal
         self._ledger = Ledger(self.id, steps, self.options, self.principal)
+        self._ledger.thread = session or thread
         self._runner = StepRunner(self._ledger)
         self._session = session
         self._rollback: asyncio.Task[None] | None = None
@@ -284,6 +286,10 @@ class Executor:
         If the saga ``keeps_calls``, this undoes only those that have no known outcome.
         """
         return await self._undo_and_close(cause, keep_finished if self._keeps_calls() else roll_back)
+
+    def require_four_eyes(self) -> None:
+        """Note in the saga's record that a job which revokes it needs the confirmation of a second person."""
+        self._ledger.four_eyes = True
 
     async def revoke(self, cause: Cause) -> SagaReport:
         """Undo a committed saga, given as ``recovered``, in reverse order; irreversible effects are its residuals."""

@@ -111,9 +111,9 @@ class Journal:
         """Record that the janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
         self._add(RecoveryEntry, "janitor", closed_as=closed_as, found=state)
 
-    def record_revocation(self, by: str, reason: str) -> None:
-        """Record that a committed saga is being revoked."""
-        self._add(RevokeEntry, by, reason=digest(reason))
+    def record_revocation(self, by: str, reason: str, *, job: str | None = None, selection: str = "") -> None:
+        """Record that a committed saga is being revoked, perhaps by a job that has chosen many."""
+        self._add(RevokeEntry, by, reason=digest(reason), job=job, selection=digest(selection) if job else None)
 
     def record_residual(self, step: Step, *, decision: str, by: str, reason: str) -> None:
         """Record that an effect remains (``decision="left"``), or an operator's decision about it."""

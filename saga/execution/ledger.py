@@ -60,6 +60,8 @@ class Ledger:
         self.continues_kept = False
         self.undeclared: tuple[str, ...] = ()
         self.answer: JsonObject = {}
+        self.thread = ""
+        self.four_eyes = False
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
         CompletionHandler(lambda: self.steps, options.approver).register()
@@ -120,7 +122,16 @@ class Ledger:
             request=workflow.memo_value(REQUEST, ""),
             answer=self.answer,
             repeated=repeated_steps(self.steps),
+            thread=self.thread,
+            build=self._build(),
+            four_eyes=self.four_eyes,
         )
+
+    def _build(self) -> str:
+        """The build id of the saga's worker. That of a later recovery or revocation says nothing about its calls."""
+        info = workflow.info()
+        version = info.get_current_deployment_version()
+        return version.build_id if version and info.workflow_id == self.saga_id else ""
 
     def _failed_tool(self, cause: Cause) -> str | None:
         # An agent that gives up after a refusal names no step.

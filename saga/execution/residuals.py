@@ -5,12 +5,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
+from urllib.parse import quote
 
 from pydantic import Field
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, FailureError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
+from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.ledger import Ledger, measure_ending
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import (
@@ -34,7 +36,7 @@ from countermand.saga.model.reports import (
     can_go_forward,
 )
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Text
+from countermand.saga.model.types import ID_PATTERN, Frozen, ProbeAnswer, SagaOptions, Text
 from countermand.saga.model.values import canonical
 from countermand.saga.notifications import Notification, notify, this_hour
 
@@ -66,7 +68,7 @@ class Choice(StrEnum):
         RETRY: Run the undo again.
         KEEP: In a conflict, let the other change stand, and continue the rollback.
         OVERWRITE: In a conflict, undo the call all the same, unless the values have changed again.
-        DONE_BY_HAND: Record that the effect is gone.
+        DONE_BY_HAND: Vouch that the effect is gone; this requires a reason. It fails while the tool's probe finds it.
         GIVE_UP: Leave the effect in place; this requires a reason.
         ACCEPT: Count a saga that has stopped after an irreversible step as committed, with all its steps; this
             requires a reason.
@@ -87,7 +89,7 @@ class Decision(Frozen):
         step_no: The residual's step.
         choice: What to do.
         by: The operator's account.
-        reason: Required to give up or to accept.
+        reason: Required to vouch, to give up or to accept.
         signature: Set by ``decide`` if it is given a signer.
     """
 
@@ -284,8 +286,7 @@ class ResidualsWorkflow:
                 step.is_conceded = True
                 return "kept: the other change stands"
             case Choice.DONE_BY_HAND:
-                step.compensation, step.stray_attempt, step.evidence = Compensation.DONE, False, "returned"
-                return "done by hand"
+                return await _vouch(step, actor)
             case Choice.GIVE_UP:
                 self._given_up.add(step)
                 self._recorded_as_left.add(step)
@@ -360,7 +361,7 @@ class ResidualsWorkflow:
         if step is None:
             held = ", ".join(str(step.no) for step in self._held)
             raise ApplicationError(f"step {decision.step_no} has no residual: choose one of these steps: {held}")
-        if decision.choice in {Choice.GIVE_UP, Choice.ACCEPT} and not decision.reason.strip():
+        if decision.choice in {Choice.DONE_BY_HAND, Choice.GIVE_UP, Choice.ACCEPT} and not decision.reason.strip():
             option = decision.choice.replace("_", "-")
             raise ApplicationError(f"--{option} requires a --reason: it is recorded in the audit log")
         if decision.choice is Choice.ACCEPT and not self._is_whole():
@@ -411,6 +412,20 @@ class ResidualsWorkflow:
 # The notifications about a rollback that does not finish.
 
 
+async def _vouch(step: Step, actor: str) -> str:
+    """Take a person's word that an effect is gone, unless the provider says otherwise."""
+    # In a conflict, a probe can't tell the call's effect from what a person has left.
+    can_probe = step.tool.probe is not None and step.conflict is None
+    answer = (await call_probe(step)).answer if can_probe else ProbeAnswer.UNKNOWN
+    if answer is ProbeAnswer.LANDED:
+        return f"not recorded: the probe of {step.tool.name} still finds the effect; remove it, or give it up"
+    step.compensation = Compensation.DONE
+    step.stray_attempt = False
+    step.evidence = "verified" if answer is ProbeAnswer.NOT_LANDED else "returned"
+    step.vouched_by = actor.partition(":")[2]
+    return "done by hand, and its probe agrees" if answer is ProbeAnswer.NOT_LANDED else "done by hand"
+
+
 async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
     """Notify operators that these steps need a decision."""
     left = "; ".join(
@@ -418,7 +433,9 @@ async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
     )
     body = f"{left}. See: countermand saga show {saga_id}"
     await notify(
-        Notification(kind="needs_attention", title=f"Saga {saga_id} needs attention", body=body),
+        Notification(
+            kind="needs_attention", title=f"Saga {saga_id} needs attention", body=body, page=f"/sagas/{quote(saga_id)}"
+        ),
         once_per=f"{saga_id}/{workflow.uuid4()}",
     )
 

@@ -126,6 +126,7 @@ class Step:
         snapshot: What the saga has read of the call's object.
         conflict: What its latest undo has left alone.
         is_conceded: An operator has decided that the other change in that conflict stands.
+        vouched_by: The operator on whose word its effect counts as gone.
         locking: The step waits for its locks, so nothing was sent yet.
         waited_for_locks: How much of its ``lock_timeout`` it has used before it has reached the saga.
         not_called: It was refused before it reached its provider, and is made again when its run is resumed.
@@ -164,6 +165,7 @@ class Step:
     snapshot: Snapshot | None = None
     conflict: Conflict | None = None
     is_conceded: bool = False
+    vouched_by: str = ""
     failure: Cause | None = None
     compensation: Compensation = Compensation.NONE
     check: Check | None = None
@@ -212,6 +214,7 @@ class Step:
             result=recorded.result,
             snapshot=recorded.snapshot,
             conflict=recorded.conflict,
+            vouched_by=recorded.vouched_by,
             compensation=recorded.compensation,
             evidence=recorded.evidence,
             check=recorded.check,
@@ -234,6 +237,7 @@ class Step:
             outcome=self.outcome or Outcome.UNKNOWN,
             result=self.result,
             snapshot=self.snapshot,
+            vouched_by=self.vouched_by,
             conflict=self.conflict,
             compensation=self.compensation,
             undo_no=self.undo_no,
@@ -460,6 +464,7 @@ class Step:
             undo_no=self.undo_no,
             queued=self.queued and self.outcome is None,
             verified=self.verified,
+            vouched_by=self.vouched_by,
             repeated=self.was_done_before,
         )
 

@@ -72,6 +72,7 @@ class RecordedStep(Frozen):
         description="Only handed over: a step that is read from a history is watched from the start again.",
     )
     evidence: Evidence = "returned"
+    vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     undo_no: int | None = None
     started: datetime | None = None
     ended: datetime | None = None

@@ -185,6 +185,20 @@ def probe_name(tool: AnyTool) -> str:
     return f"{tool.name}.probe"
 
 
+class PreviewInput(Frozen):
+    """Names a committed step, whose tool is to look at what its undo would find. The saga's record has the rest."""
+
+    tool: str
+    saga_id: str
+    execution: str
+    step_no: int
+
+
+def preview_name(tool_name: str) -> str:
+    """The type of the activity that looks at the effect of a committed call."""
+    return f"{tool_name}.preview"
+
+
 def read_name(tool: AnyTool) -> str:
     """The type of the activity that reads the object of a call before it is made."""
     return f"{tool.name}.read"

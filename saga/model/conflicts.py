@@ -33,6 +33,15 @@ class Difference(Frozen):
         old, ours, current = (json.dumps(value, ensure_ascii=False) for value in (self.old, self.ours, self.current))
         return f"{self.name or 'the value'} was {old} before the call and {ours} after it, and is {current} now"
 
+    def for_display(self) -> "Difference":
+        """A copy whose values are masked and cut."""
+        return Difference(
+            name=self.name[:_LONGEST_VALUE],
+            old=for_display(self.old, self.name),
+            ours=for_display(self.ours, self.name),
+            current=for_display(self.current, self.name),
+        )
+
 
 class Conflict(Frozen):
     """What an undo has left alone.
@@ -50,15 +59,7 @@ class Conflict(Frozen):
     def of(cls, differences: Sequence[Difference], *, can_be_overwritten: bool = True) -> Self:
         """Build a conflict from differences with their whole values."""
         found = json.dumps([[each.name, each.current] for each in differences], sort_keys=True)
-        shown = tuple(
-            Difference(
-                name=each.name[:_LONGEST_VALUE],
-                old=for_display(each.old, each.name),
-                ours=for_display(each.ours, each.name),
-                current=for_display(each.current, each.name),
-            )
-            for each in differences[:_MOST_SHOWN]
-        )
+        shown = tuple(each.for_display() for each in differences[:_MOST_SHOWN])
         return cls(
             differences=shown,
             fingerprint=hashlib.sha256(found.encode()).hexdigest()[:32] if can_be_overwritten else "",

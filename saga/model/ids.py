@@ -16,6 +16,9 @@ RECOVER = "recover/"
 REVOKE = "revoke/"
 """``revoke/<saga id>`` undoes a committed saga."""
 
+JOB = "revocation/"
+"""``revocation/<random>`` previews the revocation of many sagas, and then revokes them."""
+
 RESIDUALS = "residuals/"
 """``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
 
@@ -48,7 +51,7 @@ SWARM_QUEUE = "-swarm"
 
 
 RESERVED = frozenset(
-    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, REQUEST))}
+    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, SWARM, REQUEST))}
 )
 """Names forbidden for batches and conversations: their sagas' ids could collide with those of internal workflows."""
 

@@ -166,6 +166,7 @@ class StepReport(Frozen):
         undo_no: Its place in the order of undos, from 1.
         queued: Whether the call waits in the outbox for the commit.
         verified: Whether the tool's probe no longer finds the effect. Otherwise the undo has only returned.
+        vouched_by: The operator who has said that the effect is gone, in place of an undo.
         repeated: Whether it got the result of an earlier call by ``once_per``, so that it has no effect and no undo.
     """
 
@@ -178,6 +179,7 @@ class StepReport(Frozen):
     undo_no: int | None
     queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
     verified: bool = False
+    vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
 
     @property

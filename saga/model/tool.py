@@ -11,6 +11,7 @@ from typing_extensions import TypeVar, override
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
+from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import CALL_TIMEOUT, LATE_WINDOW, UNDO_ATTEMPTS
 from countermand.saga.model.types import Effect, Frozen, Principal, Probed, Snapshot, StepContext, Undone
@@ -54,6 +55,7 @@ class Tool(Generic[ArgsT, ResultT]):
             the outcome is unknown.
         undo_name: The compensation's name; also the Temporal activity's type of the undo.
         probe: Asks whether the call landed; read-only.
+        preview: Looks at what the undo of a committed call would find, and changes nothing.
         tracking: Set if the tool declares ``read=``.
         reads_first: Whether the saga records the object's value before the call, from which the undo restores it.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
@@ -75,6 +77,7 @@ class Tool(Generic[ArgsT, ResultT]):
     undo_name: str | None = None
     probe: Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
     restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    preview: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Outlook]] | None = field(default=None, repr=False)
     tracking: Tracking | None = field(default=None, repr=False)
     reads_first: bool = False
     undoes_by_key: bool = False

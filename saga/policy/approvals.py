@@ -325,4 +325,4 @@ async def _read(client: Client, saga_id: str) -> ApprovalsReport | None:
 
 def _notification(request: ApprovalRequest) -> Notification:
     body = f"Request {request.id} expires at {request.expires:%Y-%m-%d %H:%M} UTC. See: countermand approvals list"
-    return Notification(kind="approval", title=f"{request.tool} waits for an approval", body=body)
+    return Notification(kind="approval", title=f"{request.tool} waits for an approval", body=body, page="/approvals")

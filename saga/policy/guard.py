@@ -68,6 +68,8 @@ class Guard:
 
     def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
         self.saga, self.policy, self.seen = saga, policy, earlier
+        if policy.four_eyes:
+            saga.require_four_eyes()
         self.approvals = Approvals(saga.options.approver)
         self.spending = Spending(policy.limits, earlier.spent)
         self.verdicts: list[Verdict] = []

@@ -39,23 +39,32 @@ class SagaLine(Contents):
     started: datetime
 
 
-class Search(Frozen):
-    """Which sagas to list, the newest first. A page continues after the line with ``after`` and ``after_id``."""
+class Filters(Frozen):
+    """What sagas are chosen by, in a list and for a revocation. See ``Selection``."""
 
-    user: str | None = Field(default=None, max_length=256)
-    tool: str | None = Field(default=None, max_length=256)
-    state: SagaState | None = None
-    id: str | None = Field(default=None, max_length=2048, description="Of the saga, or of something at a provider.")
+    user: str | None = Field(default=None, min_length=1, max_length=256)
+    thread: str | None = Field(default=None, min_length=1, max_length=2048)
+    batch: str | None = Field(default=None, min_length=1, max_length=256)
+    tool: str | None = Field(default=None, min_length=1, max_length=256)
+    build: str | None = Field(default=None, min_length=1, max_length=256)
+    id: str | None = Field(default=None, min_length=1, max_length=2048)
     since: AwareDatetime | None = None
     until: AwareDatetime | None = None
-    after: AwareDatetime | None = None
-    after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
-    limit: int = Field(default=25, ge=1, le=100)
 
     @property
     def terms(self) -> list[str]:
         """The search terms that a saga must have, the most selective first."""
-        return [term(kind, value) for kind, value in (("id", self.id), ("tool", self.tool)) if value]
+        given = {"id": self.id, "thread": self.thread, "batch": self.batch, "build": self.build, "tool": self.tool}
+        return [term(kind, value) for kind, value in given.items() if value]
+
+
+class Search(Filters):
+    """Which sagas to list, the newest first. A page continues after the line with ``after`` and ``after_id``."""
+
+    state: SagaState | None = None
+    after: AwareDatetime | None = None
+    after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
+    limit: int = Field(default=25, ge=1, le=100)
 
     def covers(self, started: datetime, saga_id: str) -> bool:
         """Whether a saga is within the dates, and after the earlier pages."""
@@ -71,20 +80,29 @@ def term(kind: str, value: str) -> str:
     return hashlib.sha256(f"{kind} {value}".encode(errors="backslashreplace")).hexdigest()[:32]
 
 
-def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], tools: Toolset) -> Contents:
+def contents_of(
+    saga_id: str, state: SagaState, steps: Sequence[RecordedStep], tools: Toolset, *, thread: str = "", build: str = ""
+) -> Contents:
     """Build a saga's summary, amounts and search terms from its steps with effects."""
-    named = [("id", saga_id), *(("tool", step.tool) for step in steps)]
+    # The id of a batch's saga, and that of a turn, begin with the batch or the conversation.
+    prefix = saga_id.partition("/")[0] if "/" in saga_id else ""
+    session = steps[0].call.session if steps else None
+    origin = {"id": saga_id, "thread": session or thread, "batch": "" if session else prefix, "build": build}
+    named = [(kind, value) for kind, value in origin.items() if value] + [("tool", step.tool) for step in steps]
     for step in steps:
         tool = tools.find(step.tool)
         declared = {**tool.trust.argument_ids, **tool.trust.result_ids} if tool else {}
-        named += [("id", id_) for id_ in _ids([step.args, step.result], {name for name in declared if declared[name]})]
+        named += [
+            ("id", id_) for id_ in ids_in([step.args, step.result], {name for name in declared if declared[name]})
+        ]
     terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
     if state in {SagaState.OPEN, *LASTING}:
         # Leave out the calls that were refused or undone.
         steps = [
             step for step in steps if step.outcome is not Outcome.REFUSED and step.compensation is Compensation.NONE
         ]
-    return Contents(summary=masked(_summary(steps, tools))[:_LONGEST_SUMMARY], money=_money(steps, tools), terms=terms)
+    money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(steps, tools).items())
+    return Contents(summary=masked(_summary(steps, tools))[:_LONGEST_SUMMARY], money=money, terms=terms)
 
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
@@ -95,7 +113,7 @@ def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
     return None
 
 
-def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
+def net_amounts(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, int]:
     """Return the net amount per currency: captures (or else holds) minus refunds. Undos are not subtracted."""
     moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
     for step in steps:
@@ -103,7 +121,7 @@ def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
             moved[move][amount.currency] += amount.amount
     total = moved["capture"] or moved["hold"]
     total.subtract(moved["refund"])
-    return tuple(in_major_units(amount, currency) for currency, amount in sorted(total.items()))
+    return dict(sorted(total.items()))
 
 
 def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
@@ -130,12 +148,13 @@ def _is_id(name: str) -> bool:
     return name == "id" or name.endswith("_arn") or kind_of(name) is not None
 
 
-def _ids(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
+def ids_in(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
+    """The values of the fields that are ``declared`` to be ids, or are named like ids."""
     if isinstance(value, dict):
         for name, item in value.items():
-            yield from _ids(item, declared, name)
+            yield from ids_in(item, declared, name)
     elif isinstance(value, list):
         for item in value:
-            yield from _ids(item, declared, field)
+            yield from ids_in(item, declared, field)
     elif value is not None and (field in declared or _is_id(field)):
         yield str(value)

@@ -3,19 +3,21 @@
 import secrets
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
-from typing import NamedTuple
+from typing import NamedTuple, TypeVarTuple
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
-from sqlalchemy.orm import aliased
+from sqlalchemy.orm import InstrumentedAttribute, aliased
 
 from countermand.saga.audit.chain import RecordSeal
 from countermand.saga.audit.checks import StoredClosing
 from countermand.saga.audit.database import ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.ids import StepKey
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
-from countermand.saga.records.lines import Search
+from countermand.saga.records.lines import Filters, Search
+
+ColumnsT = TypeVarTuple("ColumnsT")
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 HOUR = 3_600_000_000
@@ -126,28 +128,51 @@ def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
 
 
 def matching(scope: Principal, search: Search, without: Collection[str]) -> Select[int]:
-    """Build the query for one page of record ids, using the index of the most selective condition."""
-    query = select(RecordRow.id).where(*owned_by(scope), RecordRow.saga.not_in(without))
-    terms, started = search.terms, RecordRow.started
-    if search.id or (terms and not (scope.user or search.user) and search.state in {None, SagaState.COMMITTED}):
+    """Build the query for one page of record ids, the last one to begin first."""
+    query = select(RecordRow.id).where(RecordRow.saga.not_in(without))
+    query, started = _filtered(query, scope, search, is_rare_state=search.state not in {None, SagaState.COMMITTED})
+    if search.state:
+        query = query.where(RecordRow.state == search.state)
+    if search.after:
+        after = microseconds(search.after)
+        query = query.where(started <= after, or_(started < after, RecordRow.saga < search.after_id))
+    return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
+
+
+def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
+    """Build the query for the committed and kept sagas that precede a time and an id, the last one to end first."""
+    ended, saga_id = before
+    query = select(RecordRow.saga, RecordRow.execution, RecordRow.decided).where(
+        RecordRow.state.in_(LASTING),
+        RecordRow.decided.between(since, ended),
+        or_(RecordRow.decided < ended, RecordRow.saga < saga_id),
+    )
+    query, _ = _filtered(query, scope, filters, is_rare_state=False)
+    return query.order_by(RecordRow.decided.desc(), RecordRow.saga.desc())
+
+
+def _filtered(
+    query: Select[*ColumnsT], scope: Principal, filters: Filters, *, is_rare_state: bool
+) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
+    """Add the filters, so that the most selective one uses its index. Also returns that index's column of the start."""
+    query = query.where(*owned_by(scope))
+    terms = filters.terms
+    started = RecordRow.started
+    has_rare_term = filters.id or filters.thread or filters.batch
+    if has_rare_term or (terms and not (scope.user or filters.user or is_rare_state)):
         query = query.join(TermRow, TermRow.record == RecordRow.id)
         query = query.where(TermRow.term == terms.pop(0), TermRow.tenant == scope.tenant)
         started = TermRow.started
     for term in terms:
         other = aliased(TermRow)
         query = query.where(exists().where(other.record == RecordRow.id, other.term == term))
-    if search.user:
-        query = query.where(RecordRow.account == search.user)
-    if search.state:
-        query = query.where(RecordRow.state == search.state)
-    if search.since:
-        query = query.where(started >= microseconds(search.since))
-    if search.until:
-        query = query.where(started < microseconds(search.until))
-    if search.after:
-        after = microseconds(search.after)
-        query = query.where(started <= after, or_(started < after, RecordRow.saga < search.after_id))
-    return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
+    if filters.user:
+        query = query.where(RecordRow.account == filters.user)
+    if filters.since:
+        query = query.where(started >= microseconds(filters.since))
+    if filters.until:
+        query = query.where(started < microseconds(filters.until))
+    return query, started
 
 
 def counted(scope: Principal) -> Select[int, str, str, int]:

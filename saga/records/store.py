@@ -31,7 +31,7 @@ from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import statements
-from countermand.saga.records.lines import SagaLine, Search, contents_of
+from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of
 from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by, write
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
@@ -48,6 +48,14 @@ class Count(NamedTuple):
     state: SagaState
     failed_tool: str
     sagas: int
+
+
+class Place(NamedTuple):
+    """An execution of a saga, and when it has ended."""
+
+    saga: str
+    execution: str
+    ended: datetime
 
 
 class Records(ClosedSagas):
@@ -74,7 +82,7 @@ class Records(ClosedSagas):
             return None
         # A later workflow may have taken over only some of the steps.
         steps = {(step.no, step.tool): step for closing in closings for step in closing.steps}
-        of_first = ("started", "task_queue", "options", "request", "answer", "repeated")
+        of_first = ("started", "task_queue", "options", "request", "answer", "repeated", "thread", "build", "four_eyes")
         own = {name: getattr(closings[0], name) for name in of_first}
         return closings[-1].model_copy(update={**own, "steps": tuple(steps[name] for name in sorted(steps))})
 
@@ -115,6 +123,14 @@ class Records(ClosedSagas):
     ) -> list[SagaLine]:
         """A page of a user's or a tenant's sagas, ``without`` those of some ids."""
         return await self._lines(client, statements.matching(scope, search, without))
+
+    async def lasting(
+        self, scope: Principal, filters: Filters, ended: datetime, saga_id: str, *, limit: int
+    ) -> list[Place]:
+        """The committed and kept sagas that have ended before this one, the last one first."""
+        query = statements.lasting(scope, filters, (microseconds(ended), saga_id), since=self._horizon()).limit(limit)
+        rows = await self._rows(query)
+        return [Place(saga, execution, EPOCH + timedelta(microseconds=decided)) for saga, execution, decided in rows]
 
     async def lines_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaLine]:
         """The sagas of these ids, the newest first."""
@@ -201,7 +217,7 @@ def records_of(client: Client) -> Records:
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
     """Build a closed saga's ``Closing``: its search terms, and its line and body encoded by the client's codec."""
-    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client))
+    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), thread=saga.thread, build=saga.build)
     line = SagaLine(
         **contents.model_dump(),
         id=saga.id,

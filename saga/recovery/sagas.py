@@ -89,6 +89,7 @@ class SagaDetail(Frozen):
                 compensation=step.compensation,
                 undo_no=step.undo_no,
                 verified=step.verified,
+                vouched_by=step.vouched_by,
             )
             for step in self.steps
         ]
@@ -193,9 +194,15 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
     # Nor that a presumed refusal was one.
     refused = {step.key for step in report.steps if step.outcome is Outcome.REFUSED} if report else set[str]()
+    # Nor that a person has vouched for an undo.
+    vouched = {step.key: step for step in report.steps if step.vouched_by} if report else {}
     steps: list[RecordedStep] = []
     for step in await all_steps(client, saga_id):
-        if step.call.step_key in failed:
+        if by_hand := vouched.get(step.call.step_key):
+            evidence = "verified" if by_hand.verified else "returned"
+            known = {"compensation": Compensation.DONE, "vouched_by": by_hand.vouched_by, "evidence": evidence}
+            steps.append(step.model_copy(update=known))
+        elif step.call.step_key in failed:
             steps.append(step.model_copy(update={"compensation": Compensation.FAILED}))
         elif step.call.step_key in refused and not step.in_effect:
             steps.append(step.model_copy(update={"outcome": Outcome.REFUSED}))

@@ -53,11 +53,20 @@ class Lost(Frozen):
     planned_irreversible: int | None = None
 
 
+class InJob(Frozen):
+    """The job of which a revocation is a part: who has asked for it, and for which sagas."""
+
+    id: str
+    requester: Actor
+    selection: str
+
+
 class Revoked(Frozen):
     """Who requested the revocation of a committed saga."""
 
     by: str = Field(description="Identifies the request: a repeated one has the same value.")
     actor: Actor = Field(description="The person, as the audit log names people.")
+    job: InJob | None = Field(default=None, exclude_if=lambda job: job is None)
 
 
 class UndoSagaInput(Frozen):
@@ -79,11 +88,18 @@ class UndoSaga:
         steps = [Step.of(step, served_tools()) for step in start.steps]
         self._saga = Executor(start.options, recovered=(start.saga_id, steps))
         if isinstance(why := start.why, Revoked):
-            self._saga.journal.record_revocation(why.actor, start.reason)
+            self._record(why, start.reason)
         else:
             self._saga.expect_irreversible(why.planned_irreversible)
             self._saga.journal.record_recovery(why.closed_as, why.found)
             self._saga.journal.record_recovered_steps(steps)
+
+    def _record(self, why: Revoked, reason: str) -> None:
+        if why.job is None:
+            self._saga.journal.record_revocation(why.actor, reason)
+            return
+        for person in dict.fromkeys([why.job.requester, why.actor]):
+            self._saga.journal.record_revocation(person, reason, job=why.job.id, selection=why.job.selection)
 
     @workflow.run
     async def run(self, start: UndoSagaInput) -> SagaReport:
@@ -150,7 +166,7 @@ class NotRevocable(CountermandError):
     """The saga does not exist, did not commit, or has nothing to undo; nothing was done."""
 
 
-class Revocation(Frozen):
+class Requested(Frozen):
     """The id of the request for a revocation (``by``), and the revocation's report once it has completed."""
 
     by: str
@@ -174,7 +190,12 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
         NotRevocable: It did not commit, or did nothing that can be undone.
         CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
     """
-    await _start(client, saga_id, Revoked(by=by, actor=actor), reason)
+    return await revoke_as(client, saga_id, Revoked(by=by, actor=actor), reason)
+
+
+async def revoke_as(client: Client, saga_id: str, why: Revoked, reason: str) -> SagaReport:
+    """Like ``revoke``, for any request."""
+    await _start(client, saga_id, why, reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
     result = asyncio.create_task(handle.result())
     try:
@@ -197,15 +218,15 @@ async def revocable(client: Client, saga_id: str) -> bool:
     return True
 
 
-async def revocation(client: Client, saga_id: str) -> Revocation | None:
+async def revocation(client: Client, saga_id: str) -> Requested | None:
     """A saga's revocation, or None if nobody requested one."""
     execution = await describe_workflow(client, f"{REVOKE}{saga_id}")
     if execution is None or await predates_saga(client, execution, saga_id):
         return None
     by: str = await execution.memo_value("by", "")
     if execution.status is not WorkflowExecutionStatus.COMPLETED:
-        return Revocation(by=by, report=None)
-    return Revocation(by=by, report=await client.get_workflow_handle_for(UndoSaga.run, execution.id).result())
+        return Requested(by=by, report=None)
+    return Requested(by=by, report=await client.get_workflow_handle_for(UndoSaga.run, execution.id).result())
 
 
 async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaReport]:

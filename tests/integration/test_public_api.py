@@ -17,7 +17,8 @@ PUBLIC = {
         Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin Execution Failed Frozen Guarantees
         IdempotencyError KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring Overloaded PartlyDone
         Pending Plan
-        PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Settings StepContext Team ToolRefused
+        PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Selection Settings StepContext
+        Team ToolRefused
         ToolUnavailable Toolset TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable
         irreversible read_only restorable transaction
     """,
@@ -37,11 +38,13 @@ PUBLIC = {
     """,
     "countermand.tools": """
         Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
-        SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
+        Cell Outlook SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
         complete decide revoke settled
+        Confirmation JobStatus Phase Prospect Revocation SagaPreview StepPreview Totals
+        confirm_revoke preview_revoke revocation_lines stop_revoke
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.files": "undoable",

@@ -87,7 +87,9 @@ class Tracker:
         def undo(result: Issue) -> None:
             self.delete(result[by])
 
-        @compensable(undo=undo, read=read if reads else None, guarantees=PROMPT)
+        guard: Any = {"read": read, "fields": ["title", "body", "comments"]} if reads else {}
+
+        @compensable(undo=undo, guarantees=PROMPT, **guard)
         def create(title: str) -> Issue:
             return self.create(title)
 

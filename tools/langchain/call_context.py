@@ -118,6 +118,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
         return run
 
     undo, probe = tool.undo and wrap(tool.undo), tool.probe and wrap(tool.probe)
+    preview = tool.preview and wrap(tool.preview)
     tracking = tool.tracking
     if tracking is not None:
         tracking = Tracking(
@@ -125,7 +126,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
             after=wrap(tracking.after),
             write_stale=tracking.write_stale and wrap(tracking.write_stale),
         )
-    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe, tracking=tracking)
+    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe, preview=preview, tracking=tracking)
 
 
 def _as_json(name: str, value: object) -> str:

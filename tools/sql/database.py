@@ -21,6 +21,7 @@ from typing_extensions import Unpack
 from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
+from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
@@ -37,7 +38,7 @@ from countermand.tools.sql.dialects.base import Dialect, Harmless
 from countermand.tools.sql.dialects.mysql import MySQL
 from countermand.tools.sql.dialects.postgresql import PostgreSQL
 from countermand.tools.sql.dialects.sqlite import SQLite
-from countermand.tools.sql.journal import find_by_key, undo_once, write_once
+from countermand.tools.sql.journal import find_by_key, preview_undo, undo_once, write_once
 from countermand.tools.sql.marks import SWEEP_EVERY, sweep, when_free
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.tables import Definition, Tables
@@ -120,6 +121,10 @@ class Transactions:
             raise UndoConflict(f"{error}; nothing was restored", error.conflict) from error
         except ToolRefused as error:
             raise ToolRefused(f"{error}; nothing was restored") from error
+
+    async def preview(self, call: StepContext) -> Outlook:
+        """Look at what the undo of a call would find."""
+        return await self.transact(lambda tables: preview_undo(tables, call))
 
     async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
         """Run ``work`` in one transaction, in a thread; repeat it if it conflicts with a concurrent one.
@@ -256,13 +261,14 @@ def sql_tool(
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
         if effect == "read":
             return read_only(**options)(forward)
-        return compensable(
+        declare = compensable(
             undo=transactions.restore_rows,
             probe=find,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
             cost=cost,
             **options,
-        )(forward)
+        )
+        return declare.with_preview(transactions.preview)(forward)
 
     return decorate
 

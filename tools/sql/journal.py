@@ -4,7 +4,7 @@ A call and its entry are one transaction. So a duplicate call has one effect, an
 call changed, and an undo that arrives first leaves an entry that refuses the late call.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
@@ -14,12 +14,13 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolRefused, UndoConflict
+from countermand.saga.model.outlook import Cell, Outlook, mark
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.wording import for_developer
 from countermand.tools.sql.bookkeeping import JOURNAL, Contention, is_rejection, reason_of
 from countermand.tools.sql.capture import Capture, check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
-from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
+from countermand.tools.sql.marks import Busy, check_last_writer, check_refusal, marks_of, place_marks, remove_marks
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.tables import (
     AsStored,
@@ -37,6 +38,9 @@ from countermand.tools.sql.tables import (
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
+
+_MOST_PREVIEWED = 200
+"""The columns and rows of one call that a preview lists. Its trial of the undo covers all."""
 
 
 class _Images(Frozen):
@@ -102,6 +106,53 @@ def undo_once(tables: Tables, call: StepContext) -> Undone:
         restore(tables, changes)
         remove_marks(tables, call, changes)
     return Undone(effective=effective)
+
+
+def preview_undo(tables: Tables, call: StepContext) -> Outlook:
+    """Compare the rows that a call has changed, and try its undo. That attempt is always rolled back."""
+    entry = _entry(tables.connection, call.step_key)
+    if entry is None or not entry["effective"] or _entry(tables.connection, _undo_key(call)):
+        return Outlook(is_gone=True)
+    changes = _Images.model_validate_json(entry["images"]).changes
+    marks = [*marks_of(tables, changes)]
+    outlook = Outlook(
+        cells=tuple(_cells_of(tables, changes))[:_MOST_PREVIEWED],
+        changes=tuple(mark(each.resource) for each in marks if not each.shared)[:_MOST_PREVIEWED],
+        uses=tuple(mark(each.resource) for each in marks if each.shared)[:_MOST_PREVIEWED],
+    )
+    try:
+        with tables.connection.begin_nested() as savepoint:
+            check_last_writer(tables, call, changes)
+            tables.dialect.watch()
+            restore(tables, changes)
+            savepoint.rollback()
+    except OperationalError:
+        raise
+    except Busy:
+        return outlook.model_copy(update={"obstacle": "a saga that is still open has changed its rows"})
+    except (ToolRefused, DBAPIError) as error:
+        reason = reason_of(error) if isinstance(error, DBAPIError) else str(error)
+        return outlook.model_copy(update={"obstacle": for_developer("its rows can't be restored", reason)})
+    return outlook
+
+
+def _cells_of(tables: Tables, changes: Sequence[Change]) -> Iterator[Cell]:
+    """The columns that a call has set. Its amounts are subtracted from counters, whatever those hold by now."""
+    counted = {change.name for change in changes if change.counted}
+    for name in dict.fromkeys(change.name for change in changes if change.name not in counted):
+        of_row = [change for change in changes if change.name == name]
+        first = of_row[0]
+        current = tables.image(tables.get(first.table), first.key) or {}
+        written = dict.fromkeys(column for change in of_row for column in change.written)
+        for column in tables.significant(first.table, written):
+            values = Difference(
+                name=f"{name}: {column}",
+                old=_as_json((first.before or {}).get(column)),
+                ours=_as_json((of_row[-1].after or {}).get(column)),
+                current=_as_json(current.get(column)),
+            )
+            if values.old != values.ours:
+                yield Cell.of("row", values)
 
 
 def find_by_key(tables: Tables, call: StepContext, result_model: type[ResultT]) -> Probed[ResultT]:

@@ -87,7 +87,7 @@ def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) ->
         Busy: The changes conflict with those of another saga.
         ToolRefused: The changes conflict with those of a later step of this saga.
     """
-    marks = list(_marks_of(tables, changes))
+    marks = list(marks_of(tables, changes))
     if not marks:
         return
     held = _by_resource(tables.connection, marks, MARKS.c.held)
@@ -137,7 +137,7 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
     own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
     if own is None or own.held:
         return
-    marks = list(_marks_of(tables, changes))
+    marks = list(marks_of(tables, changes))
     later = _by_resource(tables.connection, marks, (MARKS.c.no > own.no) & (MARKS.c.saga_id != call.saga_id))
     for mark in marks:
         for other in later[mark.resource]:
@@ -157,12 +157,13 @@ def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -
     if not tables.connection.execute(MARKS.delete().where(own, MARKS.c.held)).rowcount:
         # Again, now that the rows are locked.
         check_last_writer(tables, call, changes)
-        marks = list(_marks_of(tables, [change.inverse() for change in changes]))
+        marks = list(marks_of(tables, [change.inverse() for change in changes]))
         _check_holders(tables, call, marks, _by_resource(tables.connection, marks, MARKS.c.held))
         tables.connection.execute(MARKS.delete().where(own))
 
 
-def _marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
+def marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
+    """The marks of the rows that were changed, of their unique values, and of the rows that they refer to."""
     for change in changes:
         definition = tables.get(change.table)
         yield Mark(_digest("row", change.table, change.key), change.name, change.counted, change)
@@ -175,7 +176,7 @@ def _marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
                 yield from _value_marks(
                     change, foreign_key.columns, foreign_key.parent, foreign_key.referred, shared=True
                 )
-        yield from _marks_of(tables, change.cascaded)
+        yield from marks_of(tables, change.cascaded)
 
 
 def _value_marks(

@@ -11,8 +11,9 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.agents.turn.workflow import usage_in
+from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import choose_application, serve_local_undos
-from countermand.cli.options.sagas import By, SagaId, checked_id, own_queues, temporal_client
+from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
@@ -31,23 +32,32 @@ from countermand.runtime.client import load_approver, options_of
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import JSON_OBJECT, JsonObject, Outcome, ProbeAnswer, SagaOptions
+from countermand.saga.model.types import (
+    ANONYMOUS,
+    JSON_OBJECT,
+    JsonObject,
+    Outcome,
+    Principal,
+    ProbeAnswer,
+    SagaOptions,
+)
 from countermand.saga.model.wording import as_one_line, counted
-from countermand.saga.records.lines import amount_of
+from countermand.saga.records.lines import SagaLine, Search, amount_of
+from countermand.saga.records.listing import search_sagas
 from countermand.saga.recovery.completions import complete as complete_step
 from countermand.saga.recovery.janitor import SweepInput, janitor_health, sweep
 from countermand.saga.recovery.reconcile import Reconciliation, Repairs, repair
 from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.sagas import list_sagas, read_saga
+from countermand.saga.recovery.sagas import SagaDetail, list_sagas, read_saga
 from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflows
 from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
-from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
 
 # The commands that find what sagas have left behind: ``recover`` and ``reconcile``.
@@ -200,19 +210,23 @@ def _show_omissions(reconciliation: Reconciliation) -> None:
 saga = App(name="saga")
 saga.command(recover)
 saga.command(reconcile)
+saga.command(revoke)
 
 
 @saga.command(name="list")
 async def list_(
     *,
     state: Annotated[SagaState | None, Parameter(help="Only sagas in this state.")] = None,
+    filters: FilterOptions = FilterOptions(),  # noqa: B008 - frozen
     limit: Annotated[int, Parameter(help="Maximum number of sagas.")] = 50,
     json_output: Json = False,
 ) -> int:
-    """List sagas, newest first.
+    """List sagas, newest first. With filters, it lists only those with effects, and says what they did.
 
     Example: countermand saga list --state needs_attention
     """
+    if filters.given:
+        return await _search(filters, state, limit, as_json=json_output)
     async with temporal_client() as client:
         lines = await list_sagas(client, state=state, limit=limit)
         janitor = await janitor_health(client)
@@ -227,6 +241,28 @@ async def list_(
     stdout().print(table if lines else "No sagas found.")
     if janitor.problem:
         stderr().print(f"warning: {janitor.problem}", style="yellow")
+    return COMMITTED
+
+
+async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *, as_json: bool) -> int:
+    given = filters.given
+    try:
+        scope = Principal.model_validate({"tenant": given.pop("tenant", ANONYMOUS.tenant)})
+        search = Search.model_validate({**given, "state": state})
+    except ValidationError as error:
+        raise CommandError(as_one_line(error), USAGE) from error
+    lines: list[SagaLine] = []
+    async with temporal_client() as client:
+        while len(lines) < limit and (page := await search_sagas(client, scope, search)):
+            lines += page[: limit - len(lines)]
+            search = search.model_copy(update={"after": page[-1].started, "after_id": page[-1].id})
+    if as_json:
+        print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
+        return COMMITTED
+    table = Table("saga", "state", "user", "started (UTC)", "what it did")
+    for line in lines:
+        table.add_row(line.id, line.state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
+    stdout().print(table if lines else "No sagas found.")
     return COMMITTED
 
 
@@ -252,31 +288,56 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         for step in detail.steps:
             table.add_row(*_row(step, began, tools))
         console.print(table)
-        for step in (step for step in detail.steps if step.call.locks):
-            console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
-        for repeat in detail.repeated:
-            console.print(f"step {repeat.no}: {repeat.tool} was done before, and was not repeated")
+        _show_notes(detail)
         for wait in detail.lock_waits:
             console.print(one_line(str(wait)), style="yellow")
         for pending in detail.pending:
             console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
         for residual in detail.residuals:
-            _show_residual(detail.id, residual)
+            _show_residual(detail, residual)
         for model, item in used.items():
             console.print(f"{model}: {item}")
     return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
 
 
-def _show_residual(saga_id: str, residual: Residual) -> None:
+def _show_notes(detail: SagaDetail) -> None:
+    console = stdout()
+    for step in detail.steps:
+        if step.call.locks:
+            console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
+        if step.vouched_by:
+            console.print(f"step {step.no}: {step.vouched_by} has vouched that its effect is gone")
+    for repeat in detail.repeated:
+        console.print(f"step {repeat.no}: {repeat.tool} was done before, and was not repeated")
+
+
+def _show_residual(detail: SagaDetail, residual: Residual) -> None:
+    """Show what an operator needs to find an effect at its provider, and the command that decides it."""
     console = stdout()
     console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
+    lines = [str(difference) for difference in (residual.conflict.differences if residual.conflict else ())]
+    for step in detail.steps:
+        if step.call.step_key == residual.key:
+            lines.append(f"arguments: {in_words(shown_fields(step.args))}")
+            lines.append(f"result: {'none' if step.result is None else in_words(shown_fields(step.result))}")
+            lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
+    if detail.state is SagaState.NEEDS_ATTENTION and (choices := _choices_for(residual)):
+        lines.append(f"next: countermand saga resolve {detail.id} {residual.step_no} {choices}")
+    for line in lines:
+        console.print(f"  {one_line(line)}", soft_wrap=True)
+
+
+def _choices_for(residual: Residual) -> str:
+    by_hand = "--done-by-hand --reason TEXT"
     if residual.conflict is None:
-        return
-    for difference in residual.conflict.differences:
-        console.print(f"  {one_line(str(difference))}", soft_wrap=True)
-    if residual.status is not ResidualStatus.IN_EFFECT:
-        choices = "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
-        console.print(f"  next: countermand saga resolve {saga_id} {residual.step_no} {choices}", soft_wrap=True)
+        return {
+            ResidualStatus.FAILED: f"--retry, or {by_hand}",
+            ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
+            ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
+        }.get(residual.status, "")
+    if residual.status is ResidualStatus.IN_EFFECT:
+        return ""
+    return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
 
 
 def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:
@@ -298,12 +359,6 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
     ]
 
 
-_WAITING = (
-    "Still waiting. This needs a process that has the saga's tools: your application, "
-    "or 'countermand worker app:sagas'."
-)
-
-
 @saga.command
 async def resolve(
     saga_id: SagaId,
@@ -313,7 +368,7 @@ async def resolve(
     retry: Annotated[bool, Parameter(help="Retry the undo.")] = False,
     keep: Annotated[bool, Parameter(help="In a conflict: let the other change stand.")] = False,
     overwrite: Annotated[bool, Parameter(help="In a conflict: undo the call over the other change.")] = False,
-    done_by_hand: Annotated[bool, Parameter(help="Record that you undid it manually.")] = False,
+    done_by_hand: Annotated[bool, Parameter(help="Vouch that its effect is gone; requires --reason.")] = False,
     give_up: Annotated[bool, Parameter(help="Keep the effect; requires --reason.")] = False,
     accept: Annotated[
         bool, Parameter(help="Keep all effects, and count the saga as committed; requires --reason.")
@@ -346,7 +401,7 @@ async def resolve(
         for known in await all_steps(client, saga_id):
             # Fail here if a pack is missing: a worker without it would never respond.
             tools.named(known.tool)
-        decided = await with_hint(stderr(), _WAITING, decide(client, saga_id, decision, load_approver(Settings())))
+        decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision, load_approver(Settings())))
     if json_output:
         print_json(decided.model_dump(mode="json"))
     else:
@@ -384,30 +439,3 @@ async def complete(
     else:
         stdout().print(f"{one_line(key)}: {receipt}")
     return COMMITTED
-
-
-@saga.command
-async def revoke(
-    saga_id: SagaId,
-    /,
-    *,
-    by: By = None,
-    reason: Annotated[str, Parameter(help="Why.")] = "revoked by an operator",
-    json_output: Json = False,
-) -> int:
-    """Undo a committed saga. Repeating the command has no further effect.
-
-    Example: countermand saga revoke chat-1a2b3c4d/t2
-    """
-    who = checked_id("--by", by or getpass.getuser())
-    serve_local_undos()
-    async with temporal_client() as client:
-        revoking = revoke_saga(client, saga_id, by=who, actor=f"operator:{who}", reason=reason)
-        report = await with_hint(stderr(), _WAITING, revoking)
-    if json_output:
-        print_json(report.model_dump(mode="json"))
-    else:
-        stdout().print(f"{saga_id}: {report.state}")
-        for residual in report.residuals:
-            stdout().print(f"  not undone: step {residual.step_no}, {one_line(residual.message)}")
-    return exit_code_of(report.state)

@@ -25,6 +25,11 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
 
+NEEDS_WORKER = (
+    "Still waiting. This needs a process that has the saga's tools: your application, "
+    "or 'countermand worker app:sagas'."
+)
+
 By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
 SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflow id.")]
 

@@ -10,11 +10,11 @@ from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.packs import Simulator
 from countermand.agents.swarm import client as swarms
+from countermand.agents.turn.served import ServedGraph
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.undo_saga import revoke
 from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, NotFound, Permission
 from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId, key_of
@@ -78,12 +78,6 @@ class Resolution(OfSaga):
     reason: Reason = ""
 
 
-class Revocation(OfSaga):
-    """A committed saga to undo."""
-
-    reason: Reason = "revoked on the page"
-
-
 class SwarmControl(OfBatch):
     """An operation on a batch."""
 
@@ -114,13 +108,23 @@ async def edit(call: Call, given: Replacement) -> JsonValue:
 async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
     chat = await sessions.chat_of(call, given.session)
     editing = await Editing.read(chat, given.turn, newest)
-    policy = chat.graph.policy
-    tool = revoke_transaction.name
-    # Customers may undo only what they could have the agent undo, with no rule in between.
-    offered = tool in {*chat.graph.tools} - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
-    if editing.revokes and not (offered or Permission.OPERATE in GRANTS[call.user.role]):
-        raise Denied("this would undo an order that was placed, which only an operator can do here")
+    if editing.revokes:
+        check_may_revoke(call, chat.graph)
     return editing
+
+
+def may_revoke(call: Call, graph: ServedGraph) -> bool:
+    """Whether the user may revoke. Customers may only if they could have the agent do it, with no rule in between."""
+    policy = graph.policy
+    tool = revoke_transaction.name
+    offered = tool in {*graph.tools} - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
+    return offered or Permission.OPERATE in GRANTS[call.user.role]
+
+
+def check_may_revoke(call: Call, graph: ServedGraph) -> None:
+    """Raise ``Denied`` unless the user may revoke."""
+    if not may_revoke(call, graph):
+        raise Denied("this would undo an order that was placed, which only an operator can do here")
 
 
 async def plan(call: Call, given: UserText) -> JsonValue:
@@ -154,12 +158,6 @@ async def resolve(call: Call, resolution: Resolution) -> JsonValue:
     """Apply an operator's decision about an effect that could not be undone."""
     decision = Decision(step_no=resolution.step, choice=resolution.choice, by=call.user.name, reason=resolution.reason)
     return as_json(await decide(call.site.client, resolution.saga, decision, call.site.approver))
-
-
-async def revoke_saga(call: Call, given: Revocation) -> JsonValue:
-    """Undo a committed saga."""
-    name = call.user.name
-    return as_json(await revoke(call.site.client, given.saga, by=name, actor=f"operator:{name}", reason=given.reason))
 
 
 async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:

@@ -18,8 +18,9 @@ from countermand.saga.model.pending import Completion
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, Effect
 from countermand.saga.records.lines import Search
 from countermand.saga.recovery.completions import InvalidCompletion, complete
+from countermand.saga.revocation.selection import Selection
 from countermand.servers.access.users import GRANTS, Denied, Permission
-from countermand.servers.web import actions, agui, events, orders, sign_in, uploads
+from countermand.servers.web import actions, agui, events, orders, revocations, sign_in, uploads
 from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
 from countermand.servers.web.sign_in import SameOrigin
 from countermand.servers.web.site import Call, Site
@@ -37,6 +38,7 @@ PAGES = (
     "/sagas/{saga:path}",
     "/approvals",
     "/residuals",
+    "/revocations/{job}",
     "/swarms",
     "/swarms/{batch}",
 )
@@ -95,6 +97,7 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
         "tools": [name for name in sorted(pack.keys() & site.template.graph.tools) if pack[name].effect != Effect.READ],
+        "undoes": Permission.CHAT in GRANTS[user.role] and actions.may_revoke(call, site.template.graph),
         "plans": site.template.graph.takes_model,
         "examples": [*pack.examples],
     }
@@ -112,7 +115,12 @@ ENDPOINTS = (
     guarded("POST /api/stop", Permission.STOP, OfSaga, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.Approval, actions.approve),
     guarded("POST /api/residuals", Permission.OPERATE, actions.Resolution, actions.resolve),
-    guarded("POST /api/revoke", Permission.OPERATE, actions.Revocation, actions.revoke_saga),
+    # Each of these limits a customer to their own sagas.
+    guarded("POST /api/revocations", Permission.CHAT, Selection, revocations.preview),
+    guarded("POST /api/revocations/confirm", Permission.CHAT, revocations.Confirmed, revocations.confirm),
+    guarded("POST /api/revocations/stop", Permission.CHAT, revocations.OfJob, revocations.stop),
+    guarded("GET /api/revocations/{job}", Permission.CHAT, revocations.OfJob, revocations.read),
+    guarded("GET /api/revocations/{job}/csv", Permission.CHAT, revocations.OfJob, revocations.table),
     guarded("POST /api/swarms", Permission.OPERATE, actions.SwarmControl, actions.control_swarm),
     guarded("POST /api/batches/check", Permission.OPERATE, uploads.Upload, uploads.check, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),

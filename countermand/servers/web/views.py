@@ -52,6 +52,7 @@ class UndoView(Frozen):
     started: datetime | None
     ended: datetime | None
     verified: bool
+    vouched_by: str
 
 
 class Subject(Frozen):
@@ -183,6 +184,7 @@ def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: Step
         started=recorded.undo_started if recorded else None,
         ended=recorded.undo_ended if recorded else None,
         verified=newest is not None and newest.verified,
+        vouched_by=newest.vouched_by if newest else "",
     )
 
 

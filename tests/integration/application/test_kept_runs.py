@@ -139,7 +139,9 @@ async def test_a_call_in_doubt_is_the_only_residual_of_a_kept_saga(sagas: Counte
 
     report = raised.value.report
     assert (report.state, [residual.step_no for residual in report.residuals]) == ("needs_attention", [2])
-    await decide(await sagas.client(), report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="ada"))
+    await decide(
+        await sagas.client(), report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="ada", reason="cancelled")
+    )
     assert ((await sagas.alookup(report.id)).state, desk.booked) == ("kept", ["seat"])
 
 

@@ -477,9 +477,7 @@ def test_an_undo_that_deletes_a_persons_comment_is_found(*, reads: bool) -> None
 def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> None:
     tracker = Tracker()
     tracker.checks_versions = checks_versions
-    edit = tracker.editing(
-        write=lambda number, value, version: tracker.update(number, value, version), version="version"
-    )
+    edit = tracker.editing(write=tracker.update, version="version")
 
     said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, Fault.STALE_VERSION)
 

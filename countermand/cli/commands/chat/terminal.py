@@ -32,12 +32,14 @@ from countermand.cli.commands.chat.display import (
     show_answer,
     show_plan,
 )
+from countermand.cli.commands.revoke import ask_to_undo, run_job, show_revocation
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
     HINT_AFTER,
+    NEEDS_ATTENTION,
     NO_EFFECT,
     OPEN,
     CommandError,
@@ -65,9 +67,11 @@ from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report
 from countermand.saga.recovery.sagas import read_report
+from countermand.saga.revocation.client import Revocation, preview_revoke, stop_revoke
+from countermand.saga.revocation.selection import Selection
 from countermand.settings import Settings
 
-_KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."
+_KEYS = "Ctrl-C stops and undoes the current turn; /undo takes back the last order; Ctrl-D exits."
 
 _STOPPING = "Stopping this turn and undoing its steps … (press Ctrl-C again to exit; the undo continues)"
 
@@ -176,6 +180,8 @@ class Terminal:
                 self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
+        if text.strip() == "/undo":
+            return self._undo()
         if self._simulator is None or not is_command(text):
             return self._turn(text)
         try:
@@ -183,6 +189,34 @@ class Terminal:
         except CountermandError as error:
             return self._fail(str(error))
         return NO_EFFECT
+
+    def _undo(self) -> int:
+        """Preview the undo of the conversation's last committed turn, and run it if the next line confirms it."""
+        client = self._talk.client
+        actor = f"operator:{local_user()}"
+        selection = Selection(thread=self._talk.session, tenant=self._talk.tenant, last=True)
+        try:
+            found = run_in(self._runner, preview_revoke(client, selection, actor=actor))
+            self._show_revocation(found)
+            if not found.to_undo:
+                return NO_EFFECT
+            if found.four_eyes:
+                self._console.print(f"They can run: countermand saga revoke --job {found.id}", soft_wrap=True)
+                return NO_EFFECT
+            if self._dry_run or not (self._yes or ask_to_undo(found)):
+                run_in(self._runner, stop_revoke(client, found.id))
+                return NO_EFFECT
+            found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="taken back with /undo"))
+        except CountermandError as error:
+            return self._fail(str(error))
+        self._show_revocation(found)
+        return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
+
+    def _show_revocation(self, found: Revocation) -> None:
+        if self._as_json:
+            print_json({"revocation": found.model_dump(mode="json")})
+        else:
+            run_in(self._runner, show_revocation(self._talk.client, found, stdout()))
 
     def _turn(self, text: str) -> int:
         self._show_settlements()
@@ -391,7 +425,7 @@ async def run_command(text: str, simulator: Simulator, console: Console) -> None
         case ["/fault" | "/help"]:
             pass
         case _:
-            raise CountermandError(f"unknown command {text[:40]!r}: use /fault, /fault NAME or /fault off")
+            raise CountermandError(f"unknown command {text[:40]!r}: use /undo, /fault, /fault NAME or /fault off")
     state = await simulator.read()
     for fault in state.faults:
         line = f"{'on ' if fault.on else '   '} /fault {fault.name:<5} {fault.label}. {fault.consequence}"

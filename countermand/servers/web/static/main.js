@@ -8,6 +8,7 @@ import { h, render } from "./dom.js";
 import { followLink, loginView, returnToPage } from "./login.js";
 import { orders } from "./orders.js";
 import { residuals, undecided } from "./residuals.js";
+import { revocation } from "./revocations.js";
 import { saga } from "./sagas.js";
 import { swarm, swarms } from "./swarms.js";
 
@@ -18,6 +19,7 @@ const PAGES = [
   [/^\/sagas\/(.+)$/, saga],
   [/^\/approvals$/, approvals],
   [/^\/residuals$/, residuals],
+  [/^\/revocations\/(.+)$/, revocation],
   [/^\/swarms$/, swarms],
   [/^\/swarms\/(.+)$/, swarm],
 ];
@@ -148,7 +150,7 @@ async function start() {
 document.addEventListener("click", (event) => {
   const link = event.target.closest("a");
   const plain = !event.ctrlKey && !event.metaKey && !event.shiftKey && event.button === 0;
-  if (link && plain && link.origin === location.origin && link.pathname !== "/static" && !link.hash) {
+  if (link && plain && link.origin === location.origin && link.pathname !== "/static" && !link.hash && !link.hasAttribute("download")) {
     event.preventDefault();
     go(link.href);
   }

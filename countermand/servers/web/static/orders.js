@@ -5,6 +5,7 @@ import { app, go, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { charts } from "./charts.js";
 import { h, icon } from "./dom.js";
+import { undoButton } from "./revocations.js";
 import { STATES, badge, moment, sagaLink } from "./words.js";
 
 const TILES = ["open", "committed", "kept", "compensating", "compensated", "partly_compensated", "needs_attention"];
@@ -30,9 +31,21 @@ function midnight(day, daysLater = 0) {
   return time.toJSON();
 }
 
+/** The filters of this search that also choose orders for an undo. */
+function filters() {
+  const { user, thread, batch, tool, build, id, from, to } = search();
+  return Object.fromEntries(query({ user, thread, batch, tool, build, id, since: midnight(from), until: midnight(to, 1) }));
+}
+
 function topic() {
-  const { user, tool, state, id, from, to, after, after_id } = search();
-  return `sagas:${query({ user, tool, state, id, after, after_id, since: midnight(from), until: midnight(to, 1) })}`;
+  const { state, after, after_id } = search();
+  return `sagas:${query({ ...filters(), state, after, after_id })}`;
+}
+
+function undoControls(lines) {
+  const isFiltered = Object.keys(filters()).length > 0 && !search().state;
+  const lasts = lines.some(({ state }) => state === "committed" || state === "kept");
+  return may("operate") && isFiltered && lasts && h("div", { class: "controls" }, undoButton("Undo these orders …", filters()));
 }
 
 export const orders = {
@@ -54,7 +67,7 @@ export const orders = {
         (searching
           ? empty("No order matches", "Users, tools and ids must match exactly.", "search")
           : empty("No orders yet", "Every order that is placed in a chat or a batch appears here.")),
-      page?.sagas.length > 0 && table(page.sagas),
+      page?.sagas.length > 0 && [undoControls(page.sagas), table(page.sagas)],
       h(
         "nav",
         { class: "paging", "aria-label": "More orders" },
@@ -96,7 +109,7 @@ function searchForm(searching) {
     "form",
     { class: "search", role: "search", "data-key": `search${location.search}`, onsubmit: find },
     field("Order or provider id", "id"),
-    may("inspect") && [field("User", "user"), field("Tool", "tool", { list: "tools" })],
+    may("inspect") && [field("User", "user"), field("Tool", "tool", { list: "tools" }), field("Batch", "batch")],
     field("From", "from", { type: "date" }),
     field("To", "to", { type: "date" }),
     h("datalist", { id: "tools" }, app.me.tools.map((tool) => h("option", { value: tool }))),

@@ -67,6 +67,13 @@ function card({ saga, decisions, order }) {
   );
 }
 
+/** The choices that need a note. */
+const NOTES = {
+  give_up: "Say why the effect may remain",
+  done_by_hand: "Say how you have undone it",
+  accept: "Say why the order may stand as it is",
+};
+
 /** What an operator can decide, each with its button's text and whether it is the usual choice. */
 function choices({ status, conflict }) {
   if (conflict)
@@ -75,6 +82,7 @@ function choices({ status, conflict }) {
       ...(conflict.fingerprint ? [["overwrite", "Overwrite their change"]] : []),
       ["keep", "Keep their change", true],
     ];
+  if (status === "in_effect") return [["give_up", "Leave it"], ["done_by_hand", "I undid it"], ["accept", "Accept the order", true]];
   const retry = status === "waiting" ? ["retry", "Undo out of order"] : ["retry", "Undo again", true];
   return [["give_up", "Leave it"], ["done_by_hand", "I undid it"], retry];
 }
@@ -88,11 +96,12 @@ export function residualForm(saga, residual, decisions = []) {
   const decide = async (event, choice) => {
     const form = event.target.closest("form");
     const reason = form.elements.reason;
-    if (choice === "give_up" && !reason.value.trim()) {
-      reason.setCustomValidity("Say why the effect may remain: it is recorded in the audit log.");
+    if (choice in NOTES && !reason.value.trim()) {
+      reason.setCustomValidity(`${NOTES[choice]}: it is recorded in the audit log.`);
       reason.reportValidity();
       return;
     }
+    if (choice === "done_by_hand" && !confirm(`Do you vouch that "${title(residual.tool)}" has no effect any more?`)) return;
     const buttons = [...form.querySelectorAll("button")];
     for (const button of buttons) button.disabled = true;
     await act("residuals", { saga, step: residual.step_no, choice, reason: reason.value });
@@ -104,6 +113,7 @@ export function residualForm(saga, residual, decisions = []) {
     h("h3", null, icon("alert"), `${title(residual.tool)} `, h("small", null, `step ${residual.step_no}`)),
     h("p", null, residual.message),
     residual.conflict?.differences.map(difference),
+    h("p", { class: "soft" }, "Key ", h("code", null, residual.key)),
     decisions.map((past) => h("p", { class: "soft" }, `${past.decision.by}: ${past.detail}`)),
     may("operate") &&
       h(

@@ -4,6 +4,7 @@ import { data, get } from "./api.js";
 import { act, app, may } from "./app.js";
 import { h, icon } from "./dom.js";
 import { residualForm } from "./residuals.js";
+import { isUndoable, undoButton } from "./revocations.js";
 import { spoken, summary, track } from "./track.js";
 import { badge, moment, ordinal, stateOf, title } from "./words.js";
 
@@ -77,36 +78,7 @@ function links(shown) {
 
 function actions(shown) {
   if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
-  if (!may("operate")) return null;
-  const undoable = shown.steps.filter((step) => step.effect === "compensable" && step.outcome !== "refused");
-  if (!["committed", "kept"].includes(shown.state) || !undoable.length) return null;
-  const kept = shown.steps.filter((step) => step.effect === "irreversible" && step.outcome !== "refused");
-  const revoke = async (event) => {
-    event.preventDefault();
-    const button = event.submitter;
-    button.disabled = true;
-    await act("revoke", { saga: shown.id, reason: event.target.elements.reason.value || undefined });
-    button.disabled = false;
-  };
-  return h(
-    "details",
-    { class: "card revoke", "data-key": "revoke" },
-    h("summary", null, "Revoke this order"),
-    h("p", null, "This undoes, in this order:"),
-    h(
-      "ol",
-      null,
-      undoable.toReversed().map((step) => h("li", null, title(step.tool), h("small", null, ` ${step.undo.how}`))),
-    ),
-    kept.length > 0 &&
-      h("p", { class: "warning" }, icon("lock"), `Can't be undone: ${kept.map((step) => title(step.tool)).join(", ")}`),
-    h(
-      "form",
-      { class: "decide", onsubmit: revoke },
-      h("input", { name: "reason", "aria-label": "Reason", placeholder: "Reason, for the audit log", maxlength: 1000 }),
-      h("button", { class: "danger" }, "Revoke"),
-    ),
-  );
+  return isUndoable(shown) && h("div", { class: "controls" }, undoButton("Undo this order …", { id: shown.transaction ?? shown.id }));
 }
 
 /** Stops a running saga. */

@@ -4,6 +4,7 @@ import { data } from "./api.js";
 import { act, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h } from "./dom.js";
+import { undoButton } from "./revocations.js";
 import { upload } from "./upload.js";
 import { STATES, badge, count, moment, title } from "./words.js";
 
@@ -180,7 +181,10 @@ function figures(status) {
 }
 
 function controls(batch, status) {
-  if (!may("operate") || status.cancelled) return null;
+  if (!may("operate")) return null;
+  const lasting = (status.states.committed ?? 0) + (status.states.kept ?? 0);
+  const undo = lasting > 0 && !status.running && undoButton("Undo this batch …", { batch });
+  if (status.cancelled) return undo && h("div", { class: "controls" }, undo);
   const button = (action, text, kind) =>
     h(
       "button",
@@ -194,5 +198,6 @@ function controls(batch, status) {
     status.ended < status.lines && (status.paused ? button("resume", "Resume", "main") : button("pause", "Pause")),
     failed > 0 && !status.running && button("retry", `Try ${count(failed, "failed line")} again`),
     status.ended < status.lines && button("cancel", "Cancel and undo running lines", "danger"),
+    undo,
   );
 }

@@ -127,7 +127,7 @@ function doCell(step) {
 }
 
 function undoCell(step, saga) {
-  const { state, no, how, verified } = step.undo;
+  const { state, no, how, verified, vouched_by: operator } = step.undo;
   const residual = !saga.running && saga.residuals.find((left) => left.step_no === step.no);
   const [tone, word] = REMAINS[residual?.status] ?? [];
   if (word) {
@@ -136,7 +136,7 @@ function undoCell(step, saga) {
   }
   const evidence = verified ? ", verified" : ", not verified";
   const words = {
-    done: ["Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
+    done: [operator ? `Undone by hand, says ${operator}` : "Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
     noop: ["Nothing to undo", evidence],
     failed: "Undo failed",
     pending: step.undo.started ? "Undoing" : "Will be undone",

@@ -4,8 +4,10 @@ The cases are checked against the servers' own tables: a route without a line he
 """
 
 import json
+import uuid
 from contextlib import AsyncExitStack
 
+import httpx2
 import pytest
 from pydantic import JsonValue
 from starlette.routing import Route
@@ -44,6 +46,14 @@ PUBLIC = {
     *("GET /api/login", "POST /api/login", "POST /api/logout", "GET /auth/login", "GET /auth/callback"),
 }
 
+OF_REVOCATIONS = {
+    "GET /api/revocations/{job}": False,
+    "GET /api/revocations/{job}/csv": False,
+    "POST /api/revocations/stop": True,
+    "POST /api/revocations/confirm": True,
+}
+"""The routes of a job, and whether each has a body."""
+
 
 def rpc(method: str, params: JsonObject) -> JsonObject:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
@@ -73,7 +83,6 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/stop", {"saga": f"swarm/{batch}"}, frozenset()),
         ("POST /api/approvals", {"id": f"{saga}:1", "digest": "d", "granted": True}, callers("approver operator")),
         ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
-        ("POST /api/revoke", {"saga": saga}, OPERATORS),
         ("POST /api/swarms", {"batch": batch, "action": "resume"}, OPERATORS),
         ("POST /api/batches/check", file, ALL_OPERATORS),
         ("POST /api/batches", {**file, "content": ""}, ALL_OPERATORS),
@@ -83,9 +92,27 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     ]
 
     routes = {route.name if isinstance(route, Route) else repr(route) for route in create_app(shop.served.site).routes}
-    assert routes == PUBLIC | {address for address, _, _ in cases}
+    assert routes == PUBLIC | OF_REVOCATIONS.keys() | {"POST /api/revocations", *(address for address, _, _ in cases)}
     for address, body, expected in cases:
         assert await shop.admitted(address.replace("{saga:path}", saga), body) == expected, (address, body)
+
+
+async def test_only_its_customer_and_operators_reach_a_revocation(served: Served) -> None:
+    tenant = f"acme-{uuid.uuid4().hex[:8]}"
+    async with (
+        with_policy(served, Policy(), door_of(tenant)) as own,
+        httpx2.AsyncClient(base_url=own.url, timeout=120) as http,
+    ):
+        shop = Shop(own, http, tenant)
+        await shop.say("order", own.order())
+        saga = await shop.say("order", "yes")
+        previews = {caller: await shop.post("/api/revocations", {"id": saga}, caller) for caller in EVERYONE}
+        job = previews["customer-own"].json()["job"]
+
+        assert {caller for caller, answer in previews.items() if answer.is_success} == OWNER | OPERATORS
+        for address, has_body in OF_REVOCATIONS.items():
+            admitted = await shop.admitted(address.replace("{job}", job), {"job": job} if has_body else None)
+            assert admitted == OWNER | OPERATORS, address
 
 
 async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> None:
@@ -115,7 +142,9 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
     await check("overview", '"needs_attention": 1', OWNER | STAFF)
-    await shop.post("/api/residuals", {"saga": saga, "step": 1, "choice": "done_by_hand"}, "operator-other")
+    await shop.post(
+        "/api/residuals", {"saga": saga, "step": 1, "choice": "done_by_hand", "reason": "released"}, "operator-other"
+    )
     await check(f"sagas:state=compensated&user=ada&id={saga}", saga, OWNER | STAFF)
     lists = {caller: await shop.http.get("/api/sagas?user=ada", headers=bearer(caller)) for caller in EVERYONE}
     assert {caller for caller, answer in lists.items() if saga in answer.text} == OWNER | STAFF
@@ -196,8 +225,7 @@ async def test_the_saga_of_a_key_is_shown_and_revoked_like_any_other(shop: Shop)
     assert {caller for caller in EVERYONE if await shop.sees(caller, f"saga:{saga}", "")} == OWNER | STAFF
     await until(lambda: shop.sees("customer-own", "sagas:", saga))
     assert await shop.admitted(f"GET /api/audit/{saga}", None) == STAFF
-    assert await shop.admitted("POST /api/revoke", {"saga": saga}) == OPERATORS
-    assert await served.world.active_effects() == []
+    assert (await shop.post("/api/revocations", {"id": saga}, "operator-other")).is_success
 
 
 @pytest.mark.smoke

@@ -136,7 +136,9 @@ async def test_a_residual_keeps_its_row_until_it_is_decided(saga_env: SagaEnv, b
     assert cause is not None
     assert "busy: accounts 1 is still in use by another saga" in cause.message
 
-    await decide(saga_env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="test"))
+    await decide(
+        saga_env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="test", reason="removed")
+    )
     await saga_env.run_plan(step("update_balance", 1, 1))
     assert balances(bank) == [51, 50]
 

@@ -187,7 +187,9 @@ async def test_an_operator_can_settle_an_undo_that_is_retried(temporal_local: Cl
         await until(is_counted)
         assert not await recover(env.client, report.id)
         assert not (await decide(env.client, report.id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))).settled
-        await decide(env.client, report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace"))
+        await decide(
+            env.client, report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace", reason="removed")
+        )
 
         assert (await settled(env.client, report)).state is SagaState.COMPENSATED
     assert bank.reversed == ["debit"]

@@ -246,7 +246,7 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     await env.run_plan(append("x", tool="append_now"))
 
     assert pages["a"] == "!"
-    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="grace"))
+    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="grace", reason="removed"))
     await env.client.get_workflow_handle(f"residuals/{holder.id}").result()
 
 

@@ -247,14 +247,48 @@ async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
 async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     ticket = await served.say(served.order())
     await page.goto(f"/sagas/{ticket.saga_id}")
-    await page.get_by_text("Revoke this order").click()
-    await expect(page.locator(".revoke")).to_contain_text("Can't be undone: Send confirmation")
-    await page.get_by_role("button", name="Revoke").click()
+    await page.get_by_role("button", name="Undo this order").click()
+    await expect(page.locator(".prospects li").first).to_contain_text("Send confirmation Can't be undone")
+    await page.get_by_role("button", name="Undo 1 order").click()
+    await expect(page.get_by_role("heading", name="Report")).to_be_visible()
+    await page.locator(".prospects a").click()
     await expect(page.locator(".head .badge")).to_have_text("Partly undone")
     await expect(page.get_by_text("remains in effect: Send confirmation")).to_be_visible()
     await expect(page.locator("[data-key=step-2] .undo.done")).to_contain_text("Undone")
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
     await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("width", [375, 1200])
+async def test_a_batch_is_previewed_and_taken_back(page: Page, served: Served, width: int, tmp_path: Path) -> None:
+    async def look(name: str) -> None:
+        assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
+        assert Findings.model_validate((await Axe().run(page)).response).violations == []
+        await page.screenshot(path=tmp_path / f"{name}.png", full_page=True)
+
+    await page.set_viewport_size({"width": width, "height": 740})
+    lines = "\n".join(json.dumps({"id": line, "text": served.order()}) for line in ("l1", "l2"))
+    await page.goto("/swarms")
+    file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=lines.encode())
+    await page.get_by_label("New batch").set_input_files(file)
+    await page.get_by_role("button", name="Start 2 orders").click()
+    await page.wait_for_url("**/swarms/*")
+    await expect(page.locator(".legend")).to_contain_text("2 committed")
+    placed = await served.world.active_effects()
+
+    await page.get_by_role("button", name="Undo this batch").click()
+    await expect(page.locator(".prospects")).to_have_count(2)
+    await look("preview")
+    assert await served.world.active_effects() == placed
+    await page.get_by_role("button", name="Undo 2 orders").click()
+    await expect(page.get_by_role("heading", name="Report")).to_be_visible()
+    await look("report")
+
+    assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
+    async with page.expect_download() as download:
+        await page.get_by_role("link", name="Download").click()
+    assert "partly_compensated" in (await (await download.value).path()).read_text()
 
 
 @pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")

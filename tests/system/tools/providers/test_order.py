@@ -94,7 +94,9 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     *earlier, refused = report.residuals
     assert (refused.step_no, {residual.status for residual in earlier}) == (ROUTE, {"waiting"})
     assert "was changed since, and is left as it is" in refused.message
-    await decide(saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace"))
+    await decide(
+        saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace", reason="removed")
+    )
     await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()
     assert await in_effect(saga_env) == [("route53", "record")]
     now = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))

@@ -117,7 +117,9 @@ async def _concede(sagas: Countermand, report: SagaReport) -> list[Residual]:
         undecided = {ResidualStatus.CONFLICT, ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
         for residual in (residual for residual in report.residuals if residual.status in undecided):
             choice = Choice.KEEP if residual.conflict else Choice.DONE_BY_HAND
-            await decide(client, report.id, Decision(step_no=residual.step_no, choice=choice, by="operator"))
+            await decide(
+                client, report.id, Decision(step_no=residual.step_no, choice=choice, by="operator", reason="seen")
+            )
             decided.append(residual)
         report = await settled(client, await sagas.alookup(report.id))
     return decided

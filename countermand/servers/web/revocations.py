@@ -1,0 +1,108 @@
+"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer their own."""
+
+from collections.abc import AsyncGenerator
+
+from pydantic import JsonValue
+from starlette.responses import Response, StreamingResponse
+
+from countermand.saga.model.ids import JOB
+from countermand.saga.model.types import Frozen
+from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.revocation import client as jobs
+from countermand.saga.revocation.job import Confirmation, JobStatus
+from countermand.saga.revocation.preview import SagaPreview
+from countermand.saga.revocation.selection import Selection
+from countermand.saga.revocation.table import csv_lines
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission, account_named
+from countermand.servers.web.actions import Reason, check_may_revoke
+from countermand.servers.web.endpoints import Name
+from countermand.servers.web.site import Call
+from countermand.servers.web.views import as_json
+
+_LISTED = 100
+"""How many sagas with a problem the page lists, and how many without."""
+
+
+class OfJob(Frozen):
+    """An input about a job, by its id without the prefix."""
+
+    job: Name
+
+
+class Confirmed(OfJob):
+    """The confirmation of a preview."""
+
+    reason: Reason = "revoked on the page"
+
+
+async def preview(call: Call, given: Selection) -> JsonValue:
+    """Start a preview, and return its job."""
+    check_may_revoke(call, call.site.template.graph)
+    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    user = (given.user and account_named(given.user)) if _is_operator(call) else call.user.name
+    selection = given.model_copy(update={"tenant": call.user.tenant, "user": user})
+    return {"job": (await jobs.start_preview(call.site.client, selection, actor=_actor(call))).removeprefix(JOB)}
+
+
+async def read(call: Call, given: OfJob) -> JsonValue:
+    """A job's status. While it rests, also its first sagas with a problem, and its first without."""
+    status = await _status(call, given)
+    problems: list[JsonValue] = []
+    others: list[JsonValue] = []
+    if not status.is_working:
+        async for line in _lines(call, status):
+            listed = others if line.is_fine else problems
+            if len(listed) < _LISTED:
+                listed.append({**as_json(line), "outcome": line.outcome})
+    totals = status.done if status.confirmation else status.preview
+    return {
+        **as_json(status),
+        "chosen": str(status.selection),
+        "amounts": [*totals.amounts],
+        "problems": problems,
+        "others": others,
+    }
+
+
+async def confirm(call: Call, given: Confirmed) -> JsonValue:
+    """Confirm a preview, or continue its job."""
+    status = await _status(call, given)
+    await jobs.confirm(call.site.client, status.id, Confirmation(by=_actor(call), reason=given.reason))
+    return {}
+
+
+async def stop(call: Call, given: OfJob) -> JsonValue:
+    """Stop a job, or discard its preview."""
+    await jobs.stop_revoke(call.site.client, (await _status(call, given)).id)
+    return {}
+
+
+async def table(call: Call, given: OfJob) -> Response:
+    """Every step of a job, as CSV."""
+    lines = csv_lines(_lines(call, await _status(call, given)))
+    disposition = f'attachment; filename="revocation-{given.job}.csv"'
+    return StreamingResponse(lines, media_type="text/csv", headers={"content-disposition": disposition})
+
+
+async def _status(call: Call, given: OfJob) -> JobStatus:
+    """Raises ``NotFound`` unless the job is within the user's reach."""
+    try:
+        status = await jobs.read_status(call.site.client, f"{JOB}{given.job}")
+    except NotRevocable:
+        raise NotFound(f"preview {given.job!r}") from None
+    if status.selection.tenant != call.user.tenant or not (_is_operator(call) or status.requester == _actor(call)):
+        raise NotFound(f"preview {given.job!r}")
+    return status
+
+
+async def _lines(call: Call, status: JobStatus) -> AsyncGenerator[SagaPreview]:
+    async for line in jobs.revocation_lines(call.site.client, status):
+        yield line if call.user.sees_errors else line.for_customer()
+
+
+def _is_operator(call: Call) -> bool:
+    return Permission.OPERATE in GRANTS[call.user.role]
+
+
+def _actor(call: Call) -> str:
+    return f"{call.user.role}:{call.user.name}"

@@ -1,0 +1,181 @@
+// Taking back committed orders: the preview, its confirmation, the job's progress and its report.
+
+import { get } from "./api.js";
+import { act, app, go } from "./app.js";
+import { empty } from "./approvals.js";
+import { h, icon } from "./dom.js";
+import { STATES, count, sagaLink, title } from "./words.js";
+
+const PROSPECTS = {
+  undo: ["Will be undone", "undo", "back"],
+  unchecked: ["Will be undone, unchecked", "undo", "back"],
+  conflict: ["Conflict", "bad", "alert"],
+  irreversible: ["Can't be undone", "calm", "lock"],
+  unavailable: ["Can't be undone now", "bad", "alert"],
+  gone: ["Undone already", "calm", "check"],
+};
+
+const HEADINGS = {
+  previewing: "Looking at the orders",
+  previewed: "Preview",
+  revoking: "Undoing",
+  stopped: "Stopped",
+  done: "Report",
+  unconfirmed: "Nothing was changed",
+};
+
+const POLL_MILLISECONDS = 700;
+
+// The shown job, as the server has last described it.
+let shown = { job: "" };
+
+/** A button that previews the revocation of a selection. */
+export function undoButton(text, selection, kind = "") {
+  const start = async ({ currentTarget: button }) => {
+    button.disabled = true;
+    const started = await act("revocations", selection);
+    button.disabled = false;
+    if (started) go(`/revocations/${started.job}`);
+  };
+  return h("button", { type: "button", class: kind, "data-key": "undo", onclick: start }, icon("back"), text);
+}
+
+/** Whether the user may take a saga back, and it has something to undo. */
+export function isUndoable({ state, steps }) {
+  const hasUndo = steps.some((step) => step.effect === "compensable" && step.outcome !== "refused");
+  return app.me.undoes && ["committed", "kept"].includes(state) && hasUndo;
+}
+
+/** Read a job until it rests. */
+async function watch(job) {
+  const own = { ...(shown.job === job ? shown : {}), job };
+  shown = own;
+  while (shown === own && location.pathname.endsWith(job)) {
+    Object.assign(own, await get(`revocations/${job}`).then((found) => ({ found }), (problem) => ({ problem })));
+    app.refresh();
+    if (own.problem || !["previewing", "revoking"].includes(own.found.phase)) return;
+    await new Promise((wake) => setTimeout(wake, POLL_MILLISECONDS));
+  }
+  if (shown === own) shown = { job: "" };
+}
+
+export const revocation = {
+  title: () => "Undo",
+  // The live connection tells when the session has ended.
+  topics: () => ["overview"],
+  view(job) {
+    if (shown.job !== job) watch(job);
+    const { found, problem } = shown;
+    if (problem) return [h("h1", null, "Undo"), empty("Nothing to show here", problem.message, "lock")];
+    if (!found) return [h("h1", null, HEADINGS.previewing)];
+    const listed = found.problems.length + found.others.length;
+    const all = total(found.preview);
+    return [
+      h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Orders")),
+      h("h1", null, HEADINGS[found.phase]),
+      h("p", { class: "lead" }, `Orders with ${found.chosen}.`),
+      found.confirmation && progress(total(found.done), all),
+      h("div", { role: "status", "data-key": "totals" }, figures(found)),
+      controls(job, found),
+      section("Left as they are", found.problems),
+      section(found.confirmation ? "The others" : "In the order of their undos", found.others),
+      listed > 0 &&
+        h(
+          "p",
+          { class: "soft" },
+          listed < all && `This shows ${listed} of ${count(all, "order")}. `,
+          h("a", { href: `/api/revocations/${job}/csv`, download: true }, "Download all steps as CSV"),
+        ),
+    ];
+  },
+};
+
+function total({ sagas }) {
+  return Object.values(sagas).reduce((sum, number) => sum + number, 0);
+}
+
+function progress(done, all) {
+  return h(
+    "div",
+    { class: "bar", role: "img", "aria-label": `${done} of ${count(all, "order")} handled`, "data-key": "bar" },
+    h("i", { class: "undo", width: `${(100 * done) / all}%` }),
+  );
+}
+
+function label(outcome) {
+  return PROSPECTS[outcome] ?? STATES[outcome];
+}
+
+function figures({ confirmation, preview, done, amounts }) {
+  const numbers = Object.entries((confirmation ? done : preview).sagas);
+  const rows = numbers.map(([outcome, number]) => [label(outcome)[0], number.toLocaleString("en")]);
+  if (amounts.length) rows.push([confirmation ? "Money returned" : "Money to return", amounts.join(", ")]);
+  return h(
+    "dl",
+    { class: "figures" },
+    rows.map(([name, value]) => h("div", null, h("dt", null, name), h("dd", null, value))),
+  );
+}
+
+function controls(job, { phase, preview, four_eyes: fourEyes }) {
+  const send = async (event, action, more) => {
+    event.preventDefault();
+    await act(`revocations/${action}`, { job, ...more });
+    watch(job);
+  };
+  const button = (action, text, kind) =>
+    h("button", { type: "button", class: kind, onclick: (event) => send(event, action) }, text);
+  if (phase === "revoking") return h("div", { class: "controls", "data-key": phase }, button("stop", "Stop"));
+  if (phase === "stopped") return h("div", { class: "controls", "data-key": phase }, button("confirm", "Continue", "main"));
+  if (phase !== "previewed" || !preview.sagas.undo) return null;
+  const confirm = (event) => send(event, "confirm", { reason: event.target.elements.reason.value || undefined });
+  return [
+    fourEyes && h("p", { class: "warning" }, icon("lock"), "Another person has to confirm this: send them this page."),
+    h(
+      "form",
+      { class: "decide", "data-key": phase, onsubmit: confirm },
+      h("input", { name: "reason", "aria-label": "Reason", placeholder: "Reason, for the audit log", maxlength: 1000 }),
+      button("stop", "Discard"),
+      h("button", { class: "danger" }, `Undo ${count(preview.sagas.undo, "order")}`),
+    ),
+  ];
+}
+
+function section(heading, sagas) {
+  return sagas.length > 0 && [h("h2", null, heading), h("div", { class: "cards" }, sagas.map(card))];
+}
+
+function badgeOf(outcome) {
+  const [text, tone, sign] = label(outcome);
+  return h("span", { class: ["badge", tone] }, icon(sign), text);
+}
+
+function card(saga) {
+  const isLeft = ["conflict", "unavailable"].includes(saga.outcome);
+  const steps = saga.steps.filter(({ prospect }) =>
+    saga.state ? prospect === "irreversible" : !isLeft || prospect === saga.outcome,
+  );
+  return h(
+    "article",
+    { class: "card prospects", "data-key": saga.id },
+    h("header", null, h("h3", null, h("a", { href: sagaLink(saga.id) }, saga.summary || saga.id)), badgeOf(saga.outcome)),
+    steps.length > 0 && h("ul", { class: "effects" }, steps.map((step) => stepLine(step, saga.outcome))),
+  );
+}
+
+function stepLine({ call, prospect, note, values }, outcome) {
+  const json = (value) => JSON.stringify(value ?? null);
+  const change = ({ name, old, ours, current }) =>
+    prospect === "conflict"
+      ? `${name || "value"}: the order set ${json(ours)}, and it is ${json(current)} now`
+      : `${name || "value"}: ${json(ours)} → ${json(old)}`;
+  return h(
+    "li",
+    null,
+    h("strong", null, title(call.split("(")[0])),
+    " ",
+    prospect !== outcome && badgeOf(prospect),
+    note && h("small", null, note),
+    values.length ? values.map((value) => h("code", null, change(value))) : h("code", null, call),
+  );
+}

@@ -1,0 +1,208 @@
+"""Starts, confirms, stops and reads the job that revokes a selection of sagas."""
+
+import asyncio
+import uuid
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime, timedelta
+
+from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFailedError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import JOB
+from countermand.saga.model.reports import UNFINISHED, SagaState
+from countermand.saga.model.wording import counted
+from countermand.saga.recovery.sagas import read_state
+from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.revocation.job import Confirmation, JobInput, JobStatus, Phase, Previewed, RevocationJob, page_id
+from countermand.saga.revocation.preview import Prospect, SagaPreview, Totals
+from countermand.saga.revocation.selection import Cursor, Selection, read_page, resolved
+
+Progress = Callable[[JobStatus], None]
+
+_SHOWN_SAGAS = 50
+_CLOSING_SAGAS = 20
+_QUERY_TIMEOUT = timedelta(seconds=5)
+_WORKER_WITHIN = timedelta(seconds=60)
+_FIRST_PAUSE = 0.05
+_LONGEST_PAUSE = 1.0
+
+_IN_PREVIEW = {
+    Prospect.UNDO: "will be undone",
+    Prospect.CONFLICT: "with a conflict will be left whole",
+    Prospect.UNAVAILABLE: "can't be undone now",
+    Prospect.IRREVERSIBLE: "can't be undone",
+    Prospect.GONE: "undone already",
+}
+_IN_REPORT = {
+    SagaState.COMPENSATED: "undone",
+    SagaState.PARTLY_COMPENSATED: "undone as far as possible",
+    SagaState.COMPENSATING: "still being undone",
+    SagaState.NEEDS_ATTENTION: "not fully undone, for a person to decide",
+    **_IN_PREVIEW,
+    Prospect.CONFLICT: "with a conflict left whole",
+    Prospect.UNAVAILABLE: "could not be undone",
+}
+
+
+class Revocation(JobStatus):
+    """The preview or the report of a job, with its first 50 ``sagas``. ``revocation_lines`` reads all of them.
+
+    Its ``str`` is fit for the user of a chat: it has no values of other people, and no text of errors.
+    """
+
+    sagas: tuple[SagaPreview, ...]
+
+    def __str__(self) -> str:
+        if self.confirmation is not None:
+            return in_a_sentence(self)
+        steps = [f"- {step}" for saga in self.sagas for step in saga.for_customer().steps]
+        return "\n".join([*steps, in_a_sentence(self)])
+
+
+def in_a_sentence(status: JobStatus) -> str:
+    """The totals of a job's report so far, or of its preview."""
+    is_preview = status.confirmation is None
+    totals: Totals = status.preview if is_preview else status.done
+    words: dict[str, str] = {**(_IN_PREVIEW if is_preview else _IN_REPORT)}
+    parts = [f"{counted(totals.sagas[each], 'saga')} {words[each]}" for each in words if each in totals.sagas]
+    money = (
+        f" Money {'to return' if is_preview else 'returned'}: {', '.join(totals.amounts)}." if totals.amounts else ""
+    )
+    return f"{'; '.join(parts) or 'No saga so far'}.{money}"
+
+
+async def start_preview(client: Client, selection: Selection, *, actor: str) -> str:
+    """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
+    await _await_records(client, selection)
+    selection = await resolved(client, selection)
+    cursor = Cursor(ended=datetime.now(UTC))
+    newest = await read_page(client, selection, cursor, limit=1)
+    if not newest.sagas:
+        raise NotRevocable(f"no committed saga has {selection}; or it is too old, or was revoked already")
+    status = JobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
+    given = JobInput(status=status, cursor=cursor)
+    await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
+    return status.id
+
+
+async def _await_records(client: Client, selection: Selection) -> None:
+    """Wait for the sagas that have just committed. Otherwise "the last turn" could be the one before."""
+    owner = selection.scope.model_copy(update={"user": selection.user})
+    query = f"WorkflowType = 'ApplicationSaga' AND ExecutionStatus = 'Running' AND {owner_query(owner)}"
+    running = [run.id async for run in client.list_workflows(query, limit=_CLOSING_SAGAS)]
+    await bounded_gather(lambda saga_id: describe_workflow(client, saga_id), running)
+
+
+async def preview_revoke(
+    client: Client, selection: Selection, *, actor: str, progress: Progress = lambda _: None
+) -> Revocation:
+    """Show what revoking a selection of sagas would do. It changes nothing, and can be confirmed for a day.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        selection: The sagas.
+        actor: Who asks, as the audit log names people (``operator:NAME``, ``customer:NAME``).
+        progress: Gets the job's status while it looks at the sagas.
+
+    Raises:
+        NotRevocable: No committed saga matches.
+        CountermandError: No worker of the sagas' application answers.
+    """
+    job_id = await start_preview(client, selection, actor=actor)
+    return await follow(client, job_id, progress, as_long_as={Phase.PREVIEWING})
+
+
+async def confirm_revoke(
+    client: Client, job_id: str, *, actor: str, reason: str, progress: Progress = lambda _: None
+) -> Revocation:
+    """Revoke the sagas that a preview has promised to undo, and wait until that job ends or is stopped.
+
+    A repeated confirmation undoes nothing twice, and continues a job that was stopped.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        job_id: The ``id`` of the preview.
+        actor: Who confirms, as the audit log names people.
+        reason: The reason, for the audit log.
+        progress: Gets the job's status while it runs.
+
+    Raises:
+        NotRevocable: The preview has expired or has nothing to undo, or ``four_eyes`` needs another person.
+        CountermandError: No worker answers. The job continues when one does.
+    """
+    await confirm(client, job_id, Confirmation(by=actor, reason=reason))
+    return await follow(client, job_id, progress, as_long_as={Phase.REVOKING})
+
+
+async def confirm(client: Client, job_id: str, confirmation: Confirmation) -> None:
+    """Confirm a preview without waiting for its job. Raises as ``confirm_revoke``."""
+    if (await read_status(client, job_id)).phase not in {Phase.DONE, Phase.UNCONFIRMED}:
+        handle = client.get_workflow_handle_for(RevocationJob.run, job_id)
+        try:
+            await if_found(handle.execute_update(RevocationJob.confirm, confirmation))
+        except WorkflowUpdateFailedError as error:
+            raise NotRevocable(str(error.cause)) from error
+    if (await read_status(client, job_id)).confirmation is None:
+        raise NotRevocable(f"{job_id} has nothing to undo, was discarded, or has expired: make a new preview")
+
+
+async def stop_revoke(client: Client, job_id: str) -> None:
+    """Let a job start no more revocations, or discard its preview. A job that has ended stays as it is."""
+    await if_found(client.get_workflow_handle_for(RevocationJob.run, job_id).signal(RevocationJob.stop))
+
+
+async def read_status(client: Client, job_id: str) -> JobStatus:
+    """A job's status. Raises ``NotRevocable`` if there is no such job, and ``CountermandError`` without a worker."""
+    handle = client.get_workflow_handle_for(RevocationJob.run, job_id)
+    deadline = datetime.now(UTC) + _WORKER_WITHIN
+    while True:
+        run = await if_found(handle.describe()) if job_id.startswith(JOB) else None
+        if run is None or run.workflow_type != RevocationJob.__name__:
+            raise NotRevocable(f"there is no preview {job_id!r}: it may have expired")
+        if run.status is WorkflowExecutionStatus.COMPLETED:
+            return await handle.result()
+        if run.status not in {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}:
+            raise NotRevocable(f"{job_id} was cut off: make a new preview, which has the sagas that are left")
+        try:
+            return await handle.query(RevocationJob.status, rpc_timeout=_QUERY_TIMEOUT)
+        except RPCError as error:
+            if error.status is RPCStatusCode.PERMISSION_DENIED or datetime.now(UTC) > deadline:
+                raise CountermandError(
+                    f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
+                ) from error
+        await asyncio.sleep(_LONGEST_PAUSE)
+
+
+async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as: Collection[Phase]) -> Revocation:
+    """Wait until a job has left some phases, and return it with its first sagas."""
+    pause = _FIRST_PAUSE
+    while (status := await read_status(client, job_id)).phase in as_long_as:
+        progress(status)
+        await asyncio.sleep(pause)
+        pause = min(1.5 * pause, _LONGEST_PAUSE)
+    sagas: list[SagaPreview] = []
+    async with aclosing(revocation_lines(client, status)) as lines:
+        with suppress(StopAsyncIteration):
+            while len(sagas) < _SHOWN_SAGAS:
+                sagas.append(await anext(lines))
+    return Revocation(**dict(status), sagas=tuple(sagas))
+
+
+async def revocation_lines(client: Client, status: JobStatus) -> AsyncGenerator[SagaPreview]:
+    """Read all sagas of a job in the order of their undos: from its report, or else from its preview.
+
+    A revocation that had not ended when the job left it has its current state.
+    """
+    for number in range(1, status.previewed_pages + 1):
+        if number > status.reported_pages:
+            for each in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
+                yield each.preview
+            continue
+        for line in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
+            is_unfinished = line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
+            state = await read_state(client, line.id) if is_unfinished else None
+            yield line.model_copy(update={"state": state or line.state})

@@ -1,0 +1,341 @@
+"""The workflow that previews the revocation of many sagas, waits for a confirmation, and then revokes exactly those.
+
+It handles one page of sagas in each run, and stores that page in a workflow of its own. So neither its history nor any
+process's memory grows with the selection::
+
+    previewing   choose a page, let each step's tool look, judge    stores  <job>/preview/1, 2, ...
+    previewed    wait for a confirmation, for a day at most
+    revoking     look at each saga again, then revoke it            stores  <job>/report/1, 2, ...
+
+Each saga has its own revocation, ``UndoSaga``, which starts only once. So a job that is killed undoes nothing twice.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import timedelta
+from enum import StrEnum
+from functools import partial
+from typing import Literal, TypeVar
+
+from pydantic import Field
+from temporalio import activity, workflow
+from temporalio.common import RetryPolicy
+from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
+from temporalio.exceptions import TimeoutError as ActivityTimeout
+
+from countermand.saga.audit.entries import Actor
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.requests import StoredData, read_start_input
+from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
+from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
+from countermand.saga.model.outlook import Outlook, mark
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.retries import CALL_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.types import Frozen, Text
+from countermand.saga.model.wording import as_one_line, for_developer, without_detail
+from countermand.saga.recovery.undo_saga import InJob, NotRevocable, Revoked, revoke_as
+from countermand.saga.revocation.preview import Forecast, Forecaster, Look, Prospect, SagaPreview, Totals
+from countermand.saga.revocation.selection import CHOOSE, ChosenSaga, ChosenStep, Cursor, Page, Selection
+
+T = TypeVar("T")
+
+VALID_FOR = timedelta(days=1)
+"""How long a preview waits for its confirmation."""
+
+_AT_ONCE = 8
+"""How many sagas a job looks at, or revokes, at the same time."""
+
+_WORKER_WITHIN = timedelta(seconds=15)
+_LOOKS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
+_UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
+
+_READ_PREVIEW = "countermand.read_preview"
+_REVOKE = "countermand.revoke_chosen"
+
+
+class Phase(StrEnum):
+    """How far a job is.
+
+    Attributes:
+        PREVIEWING: It looks at the sagas.
+        PREVIEWED: It waits for a confirmation.
+        REVOKING: It undoes the sagas.
+        STOPPED: It starts no more revocations, until it is confirmed again.
+        DONE: It has ended.
+        UNCONFIRMED: It has ended without a confirmation, and has changed nothing.
+    """
+
+    PREVIEWING = "previewing"
+    PREVIEWED = "previewed"
+    REVOKING = "revoking"
+    STOPPED = "stopped"
+    DONE = "done"
+    UNCONFIRMED = "unconfirmed"
+
+
+class Confirmation(Frozen):
+    """Who has confirmed a preview, and why."""
+
+    by: Actor
+    reason: Text = Field(max_length=1000)
+
+
+class JobStatus(Frozen):
+    """The preview of a revocation, and the progress of its job.
+
+    Attributes:
+        id: The job's id, by which it is confirmed.
+        selection: The sagas that were asked for.
+        requester: Who has asked, as the audit log names people.
+        phase: How far it is.
+        four_eyes: Whether a chosen saga's policy requires that another person confirms.
+        confirmation: The confirmation, once there is one.
+        preview: The totals of the preview.
+        done: The totals of the sagas that the job has finished with.
+        previewed_pages: The number of stored pages of the preview.
+        reported_pages: The number of stored pages of the report.
+    """
+
+    id: str
+    selection: Selection
+    requester: Actor
+    phase: Phase = Phase.PREVIEWING
+    four_eyes: bool = False
+    confirmation: Confirmation | None = None
+    preview: Totals = Totals()
+    done: Totals = Totals()
+    previewed_pages: int = 0
+    reported_pages: int = 0
+
+    @property
+    def is_working(self) -> bool:
+        """Whether its totals are changing."""
+        return self.phase in {Phase.PREVIEWING, Phase.REVOKING}
+
+    @property
+    def to_undo(self) -> int:
+        """The number of sagas that the preview would revoke."""
+        return self.preview.sagas.get(Prospect.UNDO, 0)
+
+
+class JobInput(Frozen):
+    """What one run of a job passes to the next."""
+
+    status: JobStatus
+    cursor: Cursor | None
+    forecast: Forecast = Forecast()
+
+
+class Previewed(Frozen):
+    """A saga as it was chosen, with its preview and the marks of all objects that its undos change or use."""
+
+    saga: ChosenSaga
+    preview: SagaPreview
+    changes: tuple[str, ...]
+    uses: tuple[str, ...]
+
+    def must_follow(self, newer: "Previewed") -> bool:
+        """Whether its undos have to wait for those of a newer saga."""
+        return bool({*self.changes} & {*newer.changes, *newer.uses} or {*self.uses} & {*newer.changes})
+
+
+def page_id(job_id: str, kind: Literal["preview", "report"], number: int) -> str:
+    """The id of the workflow that stores a page, numbered from 1."""
+    return f"{job_id}/{kind}/{number}"
+
+
+@workflow.defn(name="RevocationJob")
+class RevocationJob:
+    """Previews a selection, and revokes its sagas once that is confirmed."""
+
+    @workflow.init
+    def __init__(self, given: JobInput) -> None:
+        self._status = given.status
+        self._slots = asyncio.Semaphore(_AT_ONCE)
+
+    @workflow.run
+    async def run(self, given: JobInput) -> JobStatus:
+        """Handle one page, and continue as a new run."""
+        if given.cursor is not None:
+            workflow.continue_as_new(await self._preview_page(given.cursor, given.forecast))
+        if self._status.phase is Phase.PREVIEWED:
+            within = VALID_FOR if self._status.to_undo else timedelta()
+            await wait_until(lambda: self._status.phase is not Phase.PREVIEWED, within=within, summary="a confirmation")
+        if self._status.confirmation is None:
+            self._set(phase=Phase.UNCONFIRMED)
+            return self._status
+        await self._revoke_page(self._status.reported_pages + 1)
+        if self._status.reported_pages < self._status.previewed_pages:
+            workflow.continue_as_new(JobInput(status=self._status, cursor=None))
+        self._set(phase=Phase.DONE)
+        return self._status
+
+    @workflow.query
+    def status(self) -> JobStatus:
+        """The job's phase and totals."""
+        return self._status
+
+    @workflow.update
+    def confirm(self, confirmation: Confirmation) -> None:
+        """Begin to revoke, or continue after a stop."""
+        self._set(phase=Phase.REVOKING, confirmation=self._status.confirmation or confirmation)
+
+    @confirm.validator
+    def _check(self, confirmation: Confirmation) -> None:
+        status = self._status
+        if status.phase not in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}:
+            raise ApplicationError(f"{status.id} is {status.phase}, so it can't be confirmed")
+        is_same_person = confirmation.by.partition(":")[2] == status.requester.partition(":")[2]
+        if status.four_eyes and is_same_person and status.confirmation is None:
+            raise ApplicationError(f"four_eyes: another person than its requester has to confirm {status.id}")
+
+    @workflow.signal
+    def stop(self) -> None:
+        """Start no more revocations; or discard a preview."""
+        if self._status.phase is Phase.REVOKING:
+            self._set(phase=Phase.STOPPED)
+        elif self._status.phase in {Phase.PREVIEWING, Phase.PREVIEWED}:
+            self._set(phase=Phase.UNCONFIRMED)
+
+    def _set(self, **changes: object) -> None:
+        self._status = self._status.model_copy(update=changes)
+
+    # The preview.
+
+    async def _preview_page(self, cursor: Cursor, forecast: Forecast) -> JobInput:
+        page = await _until_done(CHOOSE, [self._status.selection, cursor], Page)
+        looks = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
+        forecaster = Forecaster(forecast)
+        previewed: list[Previewed] = []
+        for saga, of_steps in zip(page.sagas, looks, strict=True):
+            previewed.append(_previewed(saga, forecaster.judge(saga, of_steps), of_steps))
+        await self._store("preview", self._status.previewed_pages + 1, previewed)
+        self._set(previewed_pages=self._status.previewed_pages + 1)
+        for each in previewed:
+            needs_four_eyes = each.saga.four_eyes and each.preview.prospect is Prospect.UNDO
+            self._set(
+                preview=self._status.preview.plus(each.preview), four_eyes=self._status.four_eyes or needs_four_eyes
+            )
+        if self._status.phase is Phase.UNCONFIRMED:
+            return JobInput(status=self._status, cursor=None)
+        if page.next is None:
+            self._set(phase=Phase.PREVIEWED)
+            return JobInput(status=self._status, cursor=None)
+        return JobInput(status=self._status, cursor=page.next, forecast=forecaster.forecast)
+
+    # The revocations.
+
+    async def _revoke_page(self, number: int) -> None:
+        page = await _until_done(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
+        tasks: list[asyncio.Task[SagaPreview]] = []
+        for place, each in enumerate(page):
+            before = [tasks[newer] for newer in range(place) if each.must_follow(page[newer])]
+            tasks.append(asyncio.create_task(self._finish(each, before)))
+        await self._store("report", number, await asyncio.gather(*tasks))
+        self._set(reported_pages=number)
+
+    async def _finish(self, previewed: Previewed, before: Sequence[Awaitable[object]]) -> SagaPreview:
+        line = previewed.preview
+        for newer in before:
+            await newer
+        if line.prospect is Prospect.UNDO:
+            line = await self._in_slot(partial(self._revoke, previewed.saga))
+        self._set(done=self._status.done.plus(line))
+        return line
+
+    async def _revoke(self, saga: ChosenSaga) -> SagaPreview:
+        """Revoke a saga, unless something has changed since the preview."""
+        await workflow.wait_condition(lambda: self._status.phase is not Phase.STOPPED)
+        line = Forecaster().judge(saga, await _look_at(saga))
+        status = self._status
+        if line.prospect is not Prospect.UNDO or status.confirmation is None:
+            return line
+        job = InJob(id=status.id, requester=status.requester, selection=str(status.selection))
+        why = Revoked(by=status.id, actor=status.confirmation.by, job=job)
+        try:
+            state = await _until_done(_REVOKE, [saga.id, why, status.confirmation.reason], SagaState)
+        except ActivityError as error:
+            return Forecaster().judge(saga, [_failure_of(error)] * len(saga.steps))
+        return line.model_copy(update={"state": state})
+
+    async def _in_slot(self, work: Callable[[], Awaitable[T]]) -> T:
+        async with self._slots:
+            return await work()
+
+    async def _store(self, kind: Literal["preview", "report"], number: int, page: Sequence[Frozen]) -> None:
+        await workflow.execute_child_workflow(StoredData.run, page, id=page_id(self._status.id, kind, number))
+
+
+def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) -> Previewed:
+    seen = [*saga.steps, *(look for look in looks if isinstance(look, Outlook))]
+    # A later turn may build on an earlier one in ways that no argument shows.
+    thread = [mark(["thread", saga.thread])] if saga.thread else []
+    return Previewed(
+        saga=saga,
+        preview=preview,
+        changes=(*thread, *(each for part in seen for each in part.changes)),
+        uses=tuple(each for part in seen for each in part.uses),
+    )
+
+
+async def _look_at(saga: ChosenSaga) -> list[Look]:
+    return [await _look_at_step(saga, step) for step in saga.steps]
+
+
+async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
+    if step.undo is None:
+        return Outlook()
+    is_own_queue = saga.task_queue == workflow.info().task_queue
+    look = partial(
+        workflow.execute_activity,
+        preview_name(step.tool),
+        PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
+        result_type=Outlook,
+        summary=f"step {step.no} of {saga.id}",
+        # Only without a named queue does the look keep to the rate of its provider.
+        task_queue=None if is_own_queue else saga.task_queue,
+        schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
+        start_to_close_timeout=CALL_TIMEOUT,
+        retry_policy=_LOOKS,
+    )
+    try:
+        return await despite_late_heartbeats(look)
+    except ActivityError as error:
+        return _failure_of(error)
+
+
+def _failure_of(error: ActivityError) -> str:
+    cause = error.cause
+    if isinstance(cause, ActivityTimeout) and cause.type is TimeoutType.SCHEDULE_TO_START:
+        return "no worker of its application is running"
+    if isinstance(cause, ApplicationError) and cause.type in {REFUSED, NotRevocable.__name__}:
+        return for_developer("it was refused", as_one_line(without_detail(cause.message)))
+    return for_developer("its tool is gone, or has failed", as_one_line(str(cause)))
+
+
+async def _until_done(name: str, args: Sequence[object], result_type: type[T]) -> T:
+    """Run one of the job's own activities, which are idempotent. Raises ``ActivityError`` if that can't succeed."""
+    return await workflow.execute_activity(
+        name,
+        args=args,
+        result_type=result_type,
+        start_to_close_timeout=timedelta(hours=1) if name == _REVOKE else CALL_TIMEOUT,
+        heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT if name == _REVOKE else None,
+        retry_policy=_UNTIL_DONE,
+    )
+
+
+@activity.defn(name=_READ_PREVIEW)
+async def read_preview(workflow_id: str) -> list[Previewed]:
+    """Read a stored page of a preview."""
+    return await read_start_input(activity.client(), workflow_id, list[Previewed])
+
+
+@activity.defn(name=_REVOKE)
+async def revoke_chosen(saga_id: str, why: Revoked, reason: str) -> SagaState:
+    """Revoke a saga, or wait for the revocation that has begun."""
+    async with heartbeats():
+        try:
+            return (await revoke_as(activity.client(), saga_id, why, reason)).state
+        except NotRevocable as error:
+            raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None

@@ -1,0 +1,188 @@
+"""Chooses committed sagas from their records, a page at a time, the last one to commit first.
+
+A saga holds its locks until it ends. So of two sagas that have changed one object, the later to commit has made the
+later change, whichever began first.
+"""
+
+from datetime import datetime
+from typing import Self
+
+from pydantic import AwareDatetime, Field, model_validator
+from temporalio import activity
+from temporalio.client import Client
+
+from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.conflicts import in_words, shown_fields
+from countermand.saga.model.outlook import mark, references_in
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal, Text
+from countermand.saga.policy.approvals import describe_undo
+from countermand.saga.records.lines import Filters, contents_of, ids_in, net_amounts
+from countermand.saga.records.store import Place, records_of
+from countermand.saga.recovery.undo_saga import NotRevocable
+
+CHOOSE = "countermand.choose_sagas"
+
+_PAGE_SAGAS = 50
+_PAGE_STEPS = 500
+"""A page ends with the saga that reaches either number, so that it fits into a payload."""
+
+_CALL_BYTES = 200
+_MOST_REFERENCES = 20
+
+
+class Selection(Filters):
+    """Which committed or kept sagas of a tenant to take back. All given filters must match.
+
+    Attributes:
+        tenant: The tenant.
+        user: The user on whose behalf they ran. Pass the signed-in user, so that they reach only their own sagas.
+        thread: The ``thread_id`` of a wrapped graph, or the session of a conversation.
+        batch: The id of a batch.
+        tool: A tool that they have called.
+        build: The build id of the worker that ran them.
+        id: The id of a saga, or of something that it has made at a provider.
+        since: They began at or after this time.
+        until: They began before this time.
+        after: They began after the saga with this id, such as a turn of the thread.
+        last: Only the newest of them.
+
+    Example::
+
+        Selection(thread="chat-7", user="ada", last=True)
+    """
+
+    tenant: str = Field(default="default", pattern=ID_PATTERN)
+    after: str | None = Field(default=None, max_length=256)
+    last: bool = False
+
+    @model_validator(mode="after")
+    def _chooses_something(self) -> Self:
+        if not any(value for name, value in self if name != "tenant"):
+            raise ValueError("this would choose every saga: give a thread, batch, user, tool, build, id or time")
+        return self
+
+    def __str__(self) -> str:
+        given = self.model_dump(mode="json", exclude_defaults=True)
+        return ", ".join(name if value is True else f"{name} {value}" for name, value in given.items() if value)
+
+    @property
+    def scope(self) -> Principal:
+        """The owner of the sagas."""
+        return Principal(tenant=self.tenant)
+
+
+class Cursor(Frozen):
+    """Where a page begins: after the saga with this id, which has ended at this time."""
+
+    ended: AwareDatetime
+    saga: str = ""
+
+
+class ChosenStep(Frozen):
+    """A step that is in effect. ``undo`` says how it is undone; None if it is irreversible.
+
+    ``changes`` and ``uses`` are as in ``Outlook``, as far as its record shows them.
+    """
+
+    no: int
+    tool: str
+    call: Text
+    undo: Text | None
+    changes: tuple[str, ...]
+    uses: tuple[str, ...]
+
+
+class ChosenSaga(Frozen):
+    """A saga with its steps, the last one first. ``money`` is what its undos return, in minor units by currency."""
+
+    id: str
+    execution: str
+    task_queue: str
+    user: str | None
+    summary: Text
+    money: dict[str, int]
+    four_eyes: bool
+    thread: str
+    steps: tuple[ChosenStep, ...]
+
+
+class Page(Frozen):
+    """Some chosen sagas. ``next`` is None after the last page."""
+
+    sagas: tuple[ChosenSaga, ...]
+    next: Cursor | None
+
+
+async def resolved(client: Client, selection: Selection) -> Selection:
+    """Turn ``after`` into a time. Raises ``NotRevocable`` if there is no such saga."""
+    if selection.after is None:
+        return selection
+    run = await describe_workflow(client, selection.after)
+    record = None if run else await read_closed(client, selection.after)
+    began: datetime | None = run.start_time if run else record and record.started
+    if began is None:
+        raise NotRevocable(f"saga {selection.after!r} does not exist, so nothing comes after it")
+    since = began + datetime.resolution
+    return selection.model_copy(update={"since": max(since, selection.since or since)})
+
+
+@activity.defn(name=CHOOSE)
+async def choose_sagas(selection: Selection, cursor: Cursor) -> Page:
+    """Read a page of a selection."""
+    return await read_page(activity.client(), selection, cursor, limit=1 if selection.last else _PAGE_SAGAS)
+
+
+async def read_page(client: Client, selection: Selection, cursor: Cursor, *, limit: int) -> Page:
+    """Read up to ``limit`` sagas. Raises ``AuditError`` if a record was edited."""
+    places = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
+    sagas: list[ChosenSaga] = []
+    steps = 0
+    for place in places:
+        if record := await read_closed(client, place.saga, place.execution):
+            sagas.append(_chosen(client, record, place))
+            steps += len(record.steps)
+        if steps >= _PAGE_STEPS or place is places[-1]:
+            is_last = selection.last or (place is places[-1] and len(places) < limit)
+            return Page(sagas=tuple(sagas), next=None if is_last else Cursor(ended=place.ended, saga=place.saga))
+    return Page(sagas=(), next=None)
+
+
+def _chosen(client: Client, record: ClosedSaga, place: Place) -> ChosenSaga:
+    tools = tools_of(client)
+    in_effect = [step for step in reversed(record.steps) if step.in_effect]
+    steps: list[ChosenStep] = []
+    undoable: list[RecordedStep] = []
+    for step in in_effect:
+        tool = tools.find(step.tool)
+        # The worker of the saga's own queue may have a tool that this one lacks.
+        undo = "" if tool is None else describe_undo(tool)
+        is_irreversible = tool is not None and tool.effect is Effect.IRREVERSIBLE
+        steps.append(_chosen_step(step, None if is_irreversible else undo))
+        if not is_irreversible:
+            undoable.append(step)
+    return ChosenSaga(
+        id=record.id,
+        execution=place.execution,
+        task_queue=record.task_queue,
+        user=record.principal.user,
+        summary=contents_of(record.id, record.state, record.steps, tools).summary,
+        money=net_amounts(undoable, tools),
+        four_eyes=record.four_eyes,
+        thread=record.thread,
+        steps=tuple(steps),
+    )
+
+
+def _chosen_step(step: RecordedStep, undo: str | None) -> ChosenStep:
+    made = [*references_in([*ids_in(step.result, set())])][:_MOST_REFERENCES]
+    return ChosenStep(
+        no=step.no,
+        tool=step.tool,
+        call=truncated(f"{step.tool}({in_words(shown_fields(step.args))})", _CALL_BYTES),
+        undo=undo,
+        changes=(*(mark(["lock", name]) for name in step.call.locks), *made),
+        uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
+    )
