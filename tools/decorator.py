@@ -180,6 +180,7 @@ def restorable(
     write: "Function | BaseTool",
     delete: "Function | BaseTool | None" = None,
     fields: Collection[str] | None = None,
+    deletes: bool = False,
     sets: Function | None = None,
     version: str | None = None,
     guarantees: Guarantees | None = None,
@@ -199,10 +200,12 @@ def restorable(
     need: any argument of the call, ``principal``, or ``call``.
 
     Args:
-        read: Returns the object's current value as JSON, or None if it does not exist. The arguments that it takes
-            also name the lock by which sagas take turns, unless you pass ``locks=``.
-        write: Sets the fields in its parameter ``value``, and no others. A tool gets each field as an argument.
+        read: Returns the object's current value as JSON, or None if it does not exist. It must not lag behind writes.
+            The arguments that it takes also name the lock by which sagas take turns, unless you pass ``locks=``.
+        write: Sets the fields in its parameter ``value``, and no others. None stands for a field that the object did
+            not have. A tool gets each field as an argument.
         delete: Deletes the object. Without it, a call is refused if its object does not exist yet.
+        deletes: Whether the call deletes its object, which ``write`` then creates again. A rename is no deletion.
         fields: The fields that are compared and restored; by default all. Leave out those that the provider sets
             itself, such as ``updated_at``.
         sets: Returns the fields that a call sets, with their new values as ``read`` shows them. No other change is
@@ -233,9 +236,11 @@ def restorable(
             seats[seat]["passenger"] = passenger
     """
     reader = _as_reader(read)
+    writable: Collection[str] | None = None
     if hasattr(write, "tool_call_schema"):
         from countermand.tools.langchain.saga_tool import as_writer  # noqa: PLC0415 - as in ``Decorator``
 
+        writable = cast("BaseTool", write).args.keys()
         write = as_writer(cast("BaseTool", write), reader, version)
     access = Access(
         read=reader,
@@ -244,6 +249,8 @@ def restorable(
         fields=fields,
         sets=sets,
         version=version,
+        deletes=deletes,
+        writable=writable,
     )
     return Decorator(
         Declaration(

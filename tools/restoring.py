@@ -18,7 +18,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, is_dataclass, replace
 from typing import Any, NamedTuple, cast
 
 from pydantic import BaseModel, JsonValue
@@ -36,6 +36,9 @@ from countermand.tools.results import Results, failure_in, has_fields_as_dict
 _WHOLE = ""
 """The name of the only field of a value that is no object, such as a text."""
 
+_ABSENT = "<no such field>"
+"""Stands for a field that an object does not have, which is not the same as null."""
+
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 1.0
 _LONGEST_LOOK = 5.0
@@ -46,7 +49,10 @@ _OF_CALL = {"args", "call", "principal"}
 
 @dataclass(frozen=True, kw_only=True)
 class Access:
-    """How a declaration reads and writes the object of a call; see ``restorable``. A creation only has ``read``."""
+    """How a declaration reads and writes the object of a call; see ``restorable``. A creation only has ``read``.
+
+    If ``write`` is a tool, ``writable`` has the names of its arguments.
+    """
 
     read: Function
     write: Function | None = None
@@ -54,6 +60,8 @@ class Access:
     fields: Collection[str] | None = None
     sets: Function | None = None
     version: str | None = None
+    deletes: bool = False
+    writable: Collection[str] | None = None
 
     @property
     def functions(self) -> list[Function]:
@@ -62,10 +70,11 @@ class Access:
 
 
 class _Reading(NamedTuple):
-    """The compared fields of an object, which are None if it does not exist, and its version."""
+    """The compared fields of an object, which are None if it does not exist; its version; and all as returned."""
 
     fields: JsonObject | None
     version: JsonValue = None
+    returned: Mapping[str, object] = {}
 
 
 class _Reader:
@@ -92,7 +101,7 @@ class _Reader:
         if missing := [name for name in (*(wanted or ()), *filter(None, [version])) if name not in fields]:
             raise ToolRefused(for_developer(f"the object has no field {missing[0]!r}", f"read returns {[*fields]}"))
         compared = {name: fields[name] for name in wanted or fields if name != version}
-        return _Reading(compared, fields[version] if version else None)
+        return _Reading(compared, fields[version] if version else None, _by_name(returned))
 
     async def read_until(self, values: Mapping[str, object], is_shown: Callable[[_Reading], bool]) -> _Reading:
         """Read until a write shows, for a few seconds at most. Returns the last reading."""
@@ -120,15 +129,48 @@ def _as_fields(returned: object) -> JsonObject:
     return plain if isinstance(plain, dict) else {_WHOLE: plain}
 
 
+def _by_name(returned: object) -> Mapping[str, object]:
+    """The fields of a value, before they are turned into JSON."""
+    if isinstance(returned, BaseModel):
+        returned = returned.model_dump(by_alias=True)
+    elif has_fields_as_dict(returned):
+        returned = cast("Any", returned).to_dict()
+    elif is_dataclass(returned) and not isinstance(returned, type):
+        returned = asdict(returned)
+    return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {_WHOLE: returned}
+
+
+def _is_json(value: object) -> bool:
+    """Whether a value comes back from JSON as it is. A ``Decimal`` would come back as a text, and a set as a list."""
+    if isinstance(value, Mapping):
+        items = cast("Mapping[object, object]", value).items()
+        return all(isinstance(name, str) and _is_json(item) for name, item in items)
+    if isinstance(value, list):
+        return all(map(_is_json, cast("list[object]", value)))
+    return value is None or isinstance(value, str | int | float)
+
+
+def _is_same(one: JsonValue, other: JsonValue) -> bool:
+    """Python's ``==`` takes True for 1."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return not _differing(one, other)
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def _field(fields: JsonObject | None, name: str) -> JsonValue:
+    return (fields or {}).get(name, _ABSENT)
+
+
 def _differing(one: JsonObject | None, other: JsonObject | None) -> list[str]:
-    """The fields in which two values differ. A missing field is the same as null."""
-    one = one or {}
-    other = other or {}
-    return [name for name in {**one, **other} if one.get(name) != other.get(name)]
+    """The fields in which two values differ."""
+    names = {**(one or {}), **(other or {})}
+    return [name for name in names if not _is_same(_field(one, name), _field(other, name))]
 
 
 def _part(fields: JsonObject | None, names: Collection[str]) -> JsonObject:
-    return {name: (fields or {}).get(name) for name in names}
+    return {name: _field(fields, name) for name in names}
 
 
 def _existence(old: JsonObject | None, ours: JsonObject | None, current: JsonObject | None) -> Conflict:
@@ -183,7 +225,7 @@ class _Restorer:
 
     def __init__(self, tool: AnyTool, access: Access) -> None:
         self._reader = _Reader(tool, access)
-        self._has_all_fields = access.fields is None
+        self._access = access
         offered = {*self._reader.arguments, *_OF_CALL}
         of_write = {*offered, *(["version"] if access.version else [])}
 
@@ -197,13 +239,34 @@ class _Restorer:
             raise ToolDeclarationError(f"tool {tool.name!r}: write must take 'value', which has the fields to set")
         if access.version and not all("version" in each.needs for each in (write, self._delete) if each):
             raise ToolDeclarationError(f"tool {tool.name!r} has version=, so write and delete must take 'version'")
+        if access.deletes and access.fields is not None:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r} deletes its object, so its undo needs all fields: drop fields="
+            )
         self._write = write
 
     async def before(self, call: StepContext, args: BaseModel) -> Snapshot:
         reading = await self._reader.read(values_for(args, call))
         if reading.fields is None and self._delete is None:
             raise ToolRefused(for_developer("its object does not exist", "if the call may create it, declare delete="))
+        if reading.fields is not None and (problem := self._why_not_restorable(reading, args)):
+            raise ToolRefused(for_developer("it could not be undone", problem))
         return Snapshot(before=reading.fields, version=reading.version)
+
+    def _why_not_restorable(self, reading: _Reading, args: BaseModel) -> str:
+        """What keeps ``write`` from putting an object back exactly as it was read; empty if nothing does."""
+        compared = reading.fields or {}
+        writable = self._access.writable
+        for name in compared:
+            if not _is_json(value := reading.returned.get(name)):
+                kind = type(value).__name__
+                return f"{name or 'the value'} ({kind}) is not plain JSON: convert it in read and write"
+            if writable is not None and name not in writable:
+                return f"the tool write= has no argument for {name or 'a text'}: pass fields=, or a function as write="
+        given = {name for name, value in arguments_of(args).items() if value is not None} - self._reader.callback.needs
+        if uncompared := given & reading.returned.keys() - {*compared, self._access.version}:
+            return f"the call may set {min(uncompared)}: add that to fields="
+        return ""
 
     async def after(self, call: StepContext, args: BaseModel, _result: BaseModel) -> Snapshot | None:
         """Keep only what the call has changed. Returns None if the read may lag behind the call."""
@@ -266,13 +329,13 @@ class _Restorer:
         differences = [
             Difference(
                 name=name,
-                old=(change.old or {}).get(name),
-                ours=(change.ours or {}).get(name),
-                current=(current or {}).get(name),
+                old=_field(change.old, name),
+                ours=_field(change.ours, name),
+                current=_field(current, name),
             )
             for name in names
         ]
-        is_deleted = current is None and change.old and not (change.deletes and self._has_all_fields)
+        is_deleted = current is None and change.old and not (change.deletes and self._access.deletes)
         return Outlook(
             is_gone=not differences,
             cells=tuple(Cell.of(owner, each) for each in differences),
@@ -327,14 +390,15 @@ class _Restorer:
         old = change.old or {}
         ours = change.ours or {}
         stale = _differing(old, _part(current, old))
-        of_others = [name for name in stale if name not in ours or ours[name] != current.get(name)]
+        of_others = [name for name in stale if name not in ours or not _is_same(ours[name], _field(current, name))]
         conflict = change.conflict_in(of_others, current)
         left = set[str]() if call.overwrite == conflict.fingerprint else set(of_others)
         if restored := _part(old, [name for name in stale if name not in left]):
             await self._set(values, restored)
-            await self._verify(values, restored, replaced=current)
+            await self._verify(values, restored)
         if left:
-            has = "has" if ours.keys() >= left else "may have"
+            # With ``sets``, a provider that adjusts a value looks like a person who has changed it.
+            has = "has" if ours.keys() >= left and self._sets is None else "may have"
             raise UndoConflict(f"somebody else {has} changed {conflict.names}", conflict)
 
     async def _undo_creation(
@@ -352,34 +416,35 @@ class _Restorer:
     ) -> None:
         old = change.old or {}
         is_ours = change.deletes and current is None
-        if not (self._has_all_fields and (change.deletes or change.ours is None)):
-            # Only some fields are known, so writing them would create another object.
+        if not (self._access.deletes and (change.deletes or change.ours is None)):
+            # The call may have renamed the object, so that writing it again would make a second one.
             conflict = _existence(old, change.ours, current).model_copy(update={"fingerprint": ""})
-            raise UndoConflict("the object was deleted, and not all of its fields were recorded", conflict)
+            if change.deletes:
+                raise UndoConflict("the object has been gone since the call, whose tool lacks deletes=True", conflict)
+            raise UndoConflict("the object has been deleted", conflict)
         conflict = _existence(old, None, current)
         if not is_ours and call.overwrite != conflict.fingerprint:
             raise UndoConflict(f"somebody else {'has created' if current else 'may have deleted'} the object", conflict)
         await self._set(values, old)
-        await self._verify(values, old, replaced=current)
+        await self._verify(values, old)
 
     async def _set(self, values: Mapping[str, object], fields: JsonObject) -> None:
-        value = fields.get(_WHOLE, fields)
+        written = {name: None if value == _ABSENT else value for name, value in fields.items()}
+        value = written.get(_WHOLE, written)
         _check_returned("write", await self._write({**values, "value": value}))
 
-    async def _verify(self, values: Mapping[str, object], wanted: JsonObject, *, replaced: JsonObject | None) -> None:
-        """Raise ``ToolRefused`` if a field still has the value that was to be replaced.
+    async def _verify(self, values: Mapping[str, object], wanted: JsonObject) -> None:
+        """Raise ``UndoConflict`` unless the old values show. The provider may have ignored or merged them."""
 
-        Any other value is fine: somebody may have changed the field just after the write.
-        """
+        def wrong(reading: _Reading) -> list[str]:
+            return _differing(wanted, _part(reading.fields, wanted))
 
-        def unchanged(reading: _Reading) -> list[str]:
-            written = _differing(wanted, _part(replaced, wanted))
-            return [name for name in written if name not in _differing(replaced, reading.fields)]
-
-        reading = await self._reader.read_until(values, lambda reading: not unchanged(reading))
-        if names := unchanged(reading):
-            name = names[0] or "the object"
-            raise ToolRefused(f"the provider has accepted the old value of {name}, but does not show it")
+        reading = await self._reader.read_until(values, lambda reading: not wrong(reading))
+        if names := wrong(reading):
+            shown = [Difference(name=name, old=wanted[name], current=_field(reading.fields, name)) for name in names]
+            conflict = Conflict.of(shown, can_be_overwritten=False)
+            message = f"the provider has accepted the old value of {conflict.names}, but does not show it"
+            raise UndoConflict(message, conflict)
 
 
 @dataclass(frozen=True)
@@ -415,7 +480,10 @@ class _Change:
         old = self.old or {}
         ours = self.ours or {}
         return Conflict.of(
-            [Difference(name=name, old=old.get(name), ours=ours.get(name), current=current.get(name)) for name in names]
+            [
+                Difference(name=name, old=old.get(name), ours=ours.get(name), current=_field(current, name))
+                for name in names
+            ]
         )
 
 

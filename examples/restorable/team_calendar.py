@@ -64,7 +64,6 @@ def put_fields(calendar: str, uid: str, value: dict, version: str | None = None)
 
 
 updates_event = restorable(read=get_fields, write=put_fields, version="etag", guarantees=DIRECT)
-replaces_event = restorable(read=get, write=put, delete=delete, version="etag", guarantees=DIRECT)
 
 
 @read_only
@@ -92,7 +91,7 @@ def set_status(calendar: str, uid: str, status: str) -> None:
     put_fields(calendar, uid, {"status": status})
 
 
-@replaces_event
+@restorable(read=get, write=put, delete=delete, version="etag", guarantees=DIRECT)
 def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None:
     """Create an event."""
     document = vobject.iCalendar()
@@ -102,7 +101,7 @@ def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None
     put(calendar, uid, {"ics": document.serialize()}, None)
 
 
-@replaces_event
+@restorable(read=get, write=put, deletes=True, version="etag", guarantees=DIRECT)
 def delete_event(calendar: str, uid: str) -> None:
     """Delete an event."""
     api.delete(f"{calendar}/{uid}.ics").raise_for_status()

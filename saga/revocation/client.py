@@ -49,9 +49,12 @@ _IN_REPORT = {
 
 
 class Revocation(JobStatus):
-    """The preview or the report of a job, with its first 50 ``sagas``. ``revocation_lines`` reads all of them.
+    """The preview or the report of a job.
 
     Its ``str`` is fit for the user of a chat: it has no values of other people, and no text of errors.
+
+    Attributes:
+        sagas: Its first 50 sagas. ``revocation_lines`` reads all of them.
     """
 
     sagas: tuple[SagaPreview, ...]

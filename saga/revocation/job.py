@@ -74,7 +74,12 @@ class Phase(StrEnum):
 
 
 class Confirmation(Frozen):
-    """Who has confirmed a preview, and why."""
+    """The confirmation of a preview.
+
+    Attributes:
+        by: Who has confirmed it, as the audit log names people.
+        reason: The reason, for the audit log.
+    """
 
     by: Actor
     reason: Text = Field(max_length=1000)

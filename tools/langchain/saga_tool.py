@@ -397,6 +397,7 @@ def as_writer(tool: BaseTool, read: Function, version: str | None) -> Function:
     async def write(value: Mapping[str, object], **arguments: object) -> object:
         fields = dict(value) if version is None else {**value, version: arguments.pop("version")}
         if unknown := fields.keys() - taken.keys():
+            # The call has added a field, which nobody could know before it.
             raise ToolRefused(f"{tool.name} can't set {min(unknown)!r}: list only its arguments in fields=")
         return await cast("Awaitable[object]", call(**{**arguments, **fields}))
 

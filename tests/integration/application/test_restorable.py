@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any
+from decimal import Decimal
 
 import pytest
 from fastmcp import FastMCP
@@ -180,17 +180,46 @@ def test_sagas_that_change_one_object_take_turns(sagas: Countermand, tracker: Tr
     assert (states, tracker.state()) == (["compensated"] * 2, Tracker().state())
 
 
-@pytest.mark.parametrize(
-    "read",
-    [lambda number: None, lambda number: object(), lambda number: {"title": "x" * 300_000}],  # noqa: ARG005
-)
-def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker: Tracker, read: Any) -> None:
-    edit = tracker.editing(read=read, fields=None)
+@pytest.mark.parametrize("value", [None, object(), {"title": Decimal(1)}, {"title": "x" * 300_000}])
+def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker: Tracker, value: object) -> None:
+    edit = tracker.editing(read=lambda: value, fields=None)
 
     with pytest.raises((ToolRefused, SagaRolledBack), match="not run"), sagas.transaction():
         edit(1, title="ours")
 
     assert tracker.issues[1]["version"] == 1
+
+
+@pytest.mark.parametrize(
+    ("before", "set_to"), [({"paid": 1}, {"paid": True}), ({}, {"paid": None}), ({"paid": None}, {"paid": 0})]
+)
+def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Issue, set_to: Issue) -> None:
+    stored = {"id": 1, **before}
+
+    def write(value: Issue) -> None:
+        stored.update(value)
+        for name in value.keys() - before.keys():
+            del stored[name]
+
+    @restorable(read=lambda: stored, write=write, guarantees=PROMPT)
+    def change() -> None:
+        stored.update(set_to)
+
+    assert (rolled_back(sagas, change).state, repr(stored)) == ("compensated", repr({"id": 1, **before}))
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_only_a_declared_deletion_is_undone_by_writing_the_object_again(
+    sagas: Countermand, tracker: Tracker, *, deletes: bool
+) -> None:
+    def write(number: int, value: Issue) -> None:
+        tracker.issues[number] = value
+
+    declare = restorable(read=tracker.get, write=write, deletes=deletes, guarantees=PROMPT)
+
+    report = rolled_back(sagas, lambda: declare(tracker.delete)(2))
+
+    assert (report.state, 2 in tracker.issues) == (("compensated", True) if deletes else ("needs_attention", False))
 
 
 def test_an_approval_shows_the_current_values(sagas: Countermand, tracker: Tracker) -> None:
@@ -213,6 +242,13 @@ def test_a_dry_run_shows_the_current_values(sagas: Countermand, tracker: Tracker
         tracker.editing(fields=["title"])(1, title="ours")
 
     assert [line.current for line in saga.report.plan] == [{"title": "first"}]
+    assert tracker.issues[1]["version"] == 1
+
+
+def test_a_call_that_sets_an_uncompared_field_is_not_made(sagas: Countermand, tracker: Tracker) -> None:
+    with pytest.raises((ToolRefused, SagaRolledBack), match="add that to fields="), sagas.transaction():
+        tracker.editing(fields=["title"])(1, body="ours")
+
     assert tracker.issues[1]["version"] == 1
 
 

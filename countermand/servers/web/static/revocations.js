@@ -73,16 +73,16 @@ export const revocation = {
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Orders")),
       h("h1", null, HEADINGS[found.phase]),
-      h("p", { class: "lead" }, `Orders with ${found.chosen}.`),
+      h("p", { class: "lead" }, `Orders with ${found.chosen.replace(/-[0-9a-f]{24}\b/, "")}.`),
       found.confirmation && progress(total(found.done), all),
       h("div", { role: "status", "data-key": "totals" }, figures(found)),
       controls(job, found),
       section("Left as they are", found.problems),
-      section(found.confirmation ? "The others" : "In the order of their undos", found.others),
+      section(found.confirmation ? "Undone" : "In the order of their undos", found.others),
       listed > 0 &&
         h(
           "p",
-          { class: "soft" },
+          { class: "soft download" },
           listed < all && `This shows ${listed} of ${count(all, "order")}. `,
           h("a", { href: `/api/revocations/${job}/csv`, download: true }, "Download all steps as CSV"),
         ),

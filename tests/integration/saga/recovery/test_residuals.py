@@ -164,7 +164,22 @@ async def test_a_step_without_a_residual_can_not_be_decided(saga_env: DemoEnv) -
     with pytest.raises(NoSuchResidual, match="no residuals"):
         await decide(saga_env.client, "no-such-saga", decision(Choice.RETRY))
 
-    await decide(saga_env.client, report.id, decision(Choice.DONE_BY_HAND))
+    await decide(saga_env.client, report.id, decision(Choice.GIVE_UP, "it may stay"))
+
+
+async def test_an_operator_vouches_with_a_note_and_not_against_the_probe(saga_env: DemoEnv) -> None:
+    report = await failed_undo_of_route(saga_env)
+    by_hand = decision(Choice.DONE_BY_HAND, "removed in the console")
+
+    with pytest.raises(NoSuchResidual, match="requires a --reason"):
+        await decide(saga_env.client, report.id, decision(Choice.DONE_BY_HAND))
+    assert "still finds the effect" in (await decide(saga_env.client, report.id, by_hand)).detail
+    await saga_env.world.clear_faults()
+    await saga_env.world.call("dns.unregister", "by-hand", original_key=report.steps[ROUTE - 1].key)
+    assert (await decide(saga_env.client, report.id, by_hand)).settled
+
+    route = (await read_saga(saga_env.client, report.id)).steps[ROUTE - 1]
+    assert (route.vouched_by, route.verified) == ("grace", True)
 
 
 @pytest.mark.parametrize("revoked", [False, True])
@@ -179,9 +194,9 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
     if revoked:
         await revoke(saga_env.client, saga_id, by="alice", actor="operator:alice", reason="changed my mind")
 
-    by_hand = decision(Choice.DONE_BY_HAND)
+    given = decision(Choice.GIVE_UP, "it may stay")
     for signer in (None, mallory):
         with pytest.raises(NoSuchResidual, match="not signed by the user who started the servers"):
-            await decide(saga_env.client, saga_id, by_hand, signer)
+            await decide(saga_env.client, saga_id, given, signer)
 
-    assert (await decide(saga_env.client, saga_id, by_hand, alice)).settled
+    assert (await decide(saga_env.client, saga_id, given, alice)).settled

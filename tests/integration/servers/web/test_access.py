@@ -142,9 +142,8 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
     await check("overview", '"needs_attention": 1', OWNER | STAFF)
-    await shop.post(
-        "/api/residuals", {"saga": saga, "step": 1, "choice": "done_by_hand", "reason": "released"}, "operator-other"
-    )
+    await shop.served.world.clear_faults()
+    await shop.post("/api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, "operator-other")
     await check(f"sagas:state=compensated&user=ada&id={saga}", saga, OWNER | STAFF)
     lists = {caller: await shop.http.get("/api/sagas?user=ada", headers=bearer(caller)) for caller in EVERYONE}
     assert {caller for caller, answer in lists.items() if saga in answer.text} == OWNER | STAFF

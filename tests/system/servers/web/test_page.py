@@ -248,7 +248,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     ticket = await served.say(served.order())
     await page.goto(f"/sagas/{ticket.saga_id}")
     await page.get_by_role("button", name="Undo this order").click()
-    await expect(page.locator(".prospects li").first).to_contain_text("Send confirmation Can't be undone")
+    await expect(page.locator(".prospects li").first).to_contain_text("Can't be undone")
     await page.get_by_role("button", name="Undo 1 order").click()
     await expect(page.get_by_role("heading", name="Report")).to_be_visible()
     await page.locator(".prospects a").click()
@@ -286,9 +286,8 @@ async def test_a_batch_is_previewed_and_taken_back(page: Page, served: Served, w
     await look("report")
 
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
-    async with page.expect_download() as download:
-        await page.get_by_role("link", name="Download").click()
-    assert "partly_compensated" in (await (await download.value).path()).read_text()
+    table = await page.request.get(await page.get_by_role("link", name="Download").get_attribute("href") or "")
+    assert "partly_compensated" in await table.text()
 
 
 @pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")

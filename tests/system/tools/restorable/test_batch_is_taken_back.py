@@ -44,7 +44,7 @@ async def gitea(tmp_path: Path) -> AsyncGenerator[Issues]:
     async with serve_gitea(tmp_path) as address:
         headers = {"Authorization": f"token {address['GITEA_TOKEN']}"}
         with httpx.Client(base_url=f"{address['GITEA_URL']}/api/v1/", headers=headers, timeout=60) as api:
-            api.post("user/repos", json={"name": "relabelled"}).raise_for_status()
+            (await asyncio.to_thread(api.post, "user/repos", json={"name": "relabelled"})).raise_for_status()
             path = f"repos/{OWNER}/relabelled/issues"
 
             def titles() -> dict[int, str]:
@@ -137,7 +137,7 @@ async def test_a_batch_is_taken_back_except_what_people_have_changed(
         return sum(title.startswith("issue") for title in issues.titles().values()) >= share * len(numbers)
 
     try:
-        _, batch_seconds = await commands.run("swarm", "run", f"{tmp_path}/lines.jsonl", "--batch", "bad", "--yes")
+        _, batch_seconds = await commands.run("swarm", "run", f"{tmp_path}/lines.jsonl", "--batch", "bad")
         assert set(issues.titles().values()) == {"bad"}
         for number, title in theirs.items():
             issues.retitle(number, title)
