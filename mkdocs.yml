@@ -48,6 +48,7 @@ nav:
       - docs/guides/agent-server.md
       - docs/guides/write-a-tool.md
       - docs/guides/restorable.md
+      - docs/guides/take-back.md
       - docs/guides/sql-tools.md
       - docs/guides/file-tools.md
       - docs/guides/real-providers.md

@@ -162,7 +162,7 @@ class Terminal:
             elif residual.status in {ResidualStatus.IN_DOUBT, ResidualStatus.IN_EFFECT}:
                 self._console.print(
                     f"Check step {residual.step_no} at its provider. If its effect is gone: {resolve} --done-by-hand; "
-                    "to keep it: --give-up",
+                    "to keep it: --give-up. Both need a --reason.",
                     soft_wrap=True,
                 )
 

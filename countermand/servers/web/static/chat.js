@@ -127,7 +127,7 @@ function turnView(saga, words, next, session) {
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
       h("p", { class: "answer" }, "Since then, the rollback has finished."),
-    session && !continued && isUndoable(saga) && undoButton("Undo …", { id: saga.transaction ?? saga.id }, "again"),
+    session && !continued && isUndoable(saga) && undoButton("Undo …", { id: saga.transaction || saga.id }, "again"),
     session &&
       saga.text &&
       !next &&

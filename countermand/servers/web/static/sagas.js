@@ -78,7 +78,7 @@ function links(shown) {
 
 function actions(shown) {
   if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
-  return isUndoable(shown) && h("div", { class: "controls" }, undoButton("Undo this order …", { id: shown.transaction ?? shown.id }));
+  return isUndoable(shown) && h("div", { class: "controls" }, undoButton("Undo this order …", { id: shown.transaction || shown.id }));
 }
 
 /** Stops a running saga. */

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+import uuid
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -114,35 +115,30 @@ def outcomes_in(output: str) -> tuple[dict[int, str], dict[str, Any]]:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    "issues",
-    [
-        "postgresql",
-        pytest.param("gitea", marks=pytest.mark.full_only(like="test_random_runs_lose_no_change_of_a_person")),
-    ],
-    indirect=True,
-)
+@pytest.mark.full_only(like="test_undo_takes_back_the_last_order_after_a_preview")
+@pytest.mark.parametrize("issues", ["postgresql", "gitea"], indirect=True)
 async def test_a_batch_is_taken_back_except_what_people_have_changed(
     issues: Issues, temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:
     numbers = range(1, 1 + (1000 if full else 20))
+    batch = f"bad-{uuid.uuid4().hex[:8]}"
     theirs = dict.fromkeys(numbers[::20], "theirs")
     for number in numbers:
         issues.create(number)
     expected = issues.titles() | theirs
-    (tmp_path / "lines.jsonl").write_text("\n".join(json.dumps({"id": f"{n}", "text": f"{n}"}) for n in numbers))
+    (tmp_path / f"{batch}.jsonl").write_text("\n".join(json.dumps({"id": f"{n}", "text": f"{n}"}) for n in numbers))
     commands = Commands(issues.environment | settings_for(temporal_local, tmp_path / "state").environment)
 
     async def has_restored(share: float) -> bool:
         return sum(title.startswith("issue") for title in issues.titles().values()) >= share * len(numbers)
 
     try:
-        _, batch_seconds = await commands.run("swarm", "run", f"{tmp_path}/lines.jsonl", "--batch", "bad")
+        _, batch_seconds = await commands.run("swarm", "run", f"{tmp_path}/{batch}.jsonl", "--batch", batch)
         assert set(issues.titles().values()) == {"bad"}
         for number, title in theirs.items():
             issues.retitle(number, title)
 
-        output, preview_seconds = await commands.run("saga", "revoke", "--batch", "bad", "--dry-run", "--json")
+        output, preview_seconds = await commands.run("saga", "revoke", "--batch", batch, "--dry-run", "--json")
         previewed, job = outcomes_in(output)
         assert previewed == {number: "conflict" if number in theirs else "undo" for number in numbers}
 
