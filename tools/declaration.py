@@ -288,7 +288,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
         cost = replace(cost, price=_price(price))
     if (look := declared.preview) is not None:
-        tool = replace(tool, preview=lambda call, _args, _result: look(call))
+        tool = replace(tool, preview=_preview(look))
     options = declared.options
     if declared.access is not None and declared.undo is None:
         tool = with_restore(tool, declared.access)
@@ -302,6 +302,12 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         )
     tool = replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
     return with_guarded_undo(tool, declared.access, results) if declared.access and declared.undo else tool
+
+
+def _preview(
+    look: Callable[[StepContext], Awaitable[Outlook]],
+) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Outlook]]:
+    return lambda call, _args, _result: look(call)
 
 
 def _takes_none(undo: Callback) -> bool:

@@ -7,7 +7,7 @@ and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -82,7 +82,7 @@ class RunResult(dict[str, Any]):
 def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
     """Return a copy of the graph whose runs are sagas. ``Countermand.wrap`` describes the options."""
     # A mock with a ``spec`` passes ``isinstance``.
-    kind: type[object] = type(graph)
+    kind = cast("type[object]", type(graph))
     if not issubclass(kind, Pregel):
         if issubclass(kind, _MISTAKES):
             raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {kind.__name__}: call compile()")
@@ -150,7 +150,7 @@ class _Stream:
         self._graph, self._input, self._config, self._options = graph, given, config, options
         self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
         mode = options.get("stream_mode") or graph.stream_mode
-        self._modes: Iterable[str] = [mode] if isinstance(mode, str) else mode
+        self._modes: Sequence[str] = [mode] if isinstance(mode, str) else mode
         self._names_modes = isinstance(mode, list)
         self._values: object = None
         self._last_said: tuple[AIMessage, dict[str, object]] | None = None
@@ -331,7 +331,9 @@ class _Stream:
             return notice, {"langgraph_node": WRITER}
         said, metadata = self._last_said
         if isinstance(said, AIMessageChunk):
-            notice = AIMessageChunk(f"\n\n{notice.text}", id=notice.id, additional_kwargs=notice.additional_kwargs)
+            notice = AIMessageChunk(
+                content=f"\n\n{notice.text}", id=notice.id, additional_kwargs=notice.additional_kwargs
+            )
         return notice, metadata
 
     def _shown(self, caller: SyncCaller[Any]) -> Iterator[object]:

@@ -520,7 +520,7 @@ class Countermand:
         return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
 
     async def apreview_revoke(self, selection: "Selection", *, by: str) -> "Revocation":
-        """Show what revoking some committed sagas would do. Nothing changes until ``confirm_revoke``.
+        """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.
 
         Args:
             selection: The sagas. For a customer, set its ``user``.
@@ -540,7 +540,8 @@ class Countermand:
         from countermand.saga.revocation.client import preview_revoke
 
         role = "customer" if selection.user == by else "operator"
-        return await preview_revoke(await self.client(), selection, actor=f"{role}:{checked_id('by', by)}")
+        own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
+        return await preview_revoke(await self.client(), own, actor=f"{role}:{checked_id('by', by)}")
 
     async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "Revocation":
         """Revoke the sagas that a preview has promised to undo, and wait for the report. A repeat undoes nothing more.

@@ -108,7 +108,8 @@ def _build(factory: object, name: str, resources: ExitStack) -> object:
             holding.result(_CLOSE_WITHIN)
 
     holding = _loop_of_factories().submit(hold())
-    wait((built, holding), return_when=FIRST_COMPLETED)
+    awaited: list[Future[Any]] = [built, holding]
+    wait(awaited, return_when=FIRST_COMPLETED)
     if not built.done() and (error := holding.exception()):
         raise CountermandError(f"{name} has raised {type(error).__name__}: {as_one_line(error)}") from error
     resources.callback(close)

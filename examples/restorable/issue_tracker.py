@@ -12,6 +12,7 @@ from datetime import timedelta
 
 import httpx
 from langchain.agents import create_agent
+from langchain_core.messages import HumanMessage
 
 from countermand import Countermand, Guarantees, SagaRolledBack, compensable, read_only, restorable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
@@ -137,6 +138,6 @@ if __name__ == "__main__":
     with Countermand(name="issue-tracker") as sagas:
         agent = sagas.wrap(create_agent(model, TOOLS))
         try:
-            agent.invoke({"messages": ["Triage issue 1, and close its duplicate"]})
+            agent.invoke({"messages": [HumanMessage("Triage issue 1, and close its duplicate")]})
         except SagaRolledBack as rolled_back:
             print(f"{rolled_back.report.state}: {rolled_back.message}")

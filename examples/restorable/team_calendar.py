@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 import httpx
 import vobject
 from langchain.agents import create_agent
+from langchain_core.messages import HumanMessage
 
 from countermand import Countermand, Guarantees, SagaRolledBack, read_only, restorable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
@@ -122,6 +123,6 @@ if __name__ == "__main__":
     with Countermand(name="team-calendar") as sagas:
         agent = sagas.wrap(create_agent(model, TOOLS))
         try:
-            agent.invoke({"messages": ["Rearrange Monday"]})
+            agent.invoke({"messages": [HumanMessage("Rearrange Monday")]})
         except SagaRolledBack as rolled_back:
             print(f"{rolled_back.report.state}: {rolled_back.message}")

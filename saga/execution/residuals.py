@@ -90,6 +90,7 @@ class Decision(Frozen):
         choice: What to do.
         by: The operator's account.
         reason: Required to vouch, to give up or to accept.
+        despite_probe: Vouch also if the tool's probe still finds the effect, since it can't see an undo by hand.
         signature: Set by ``decide`` if it is given a signer.
     """
 
@@ -97,6 +98,7 @@ class Decision(Frozen):
     choice: Choice
     by: str = Field(pattern=ID_PATTERN)
     reason: str = Field(default="", max_length=1000)
+    despite_probe: bool = Field(default=False, exclude_if=lambda despite: not despite)
     signature: Signature = ""
 
     def signed_content(self, saga_id: str) -> bytes:
@@ -265,7 +267,7 @@ class ResidualsWorkflow:
             actor = f"operator:{decision.by}"
             self._record_left()
             self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
-            detail = await self._carry_out(decision.choice, step, actor)
+            detail = await self._carry_out(decision, step, actor)
             settled = step not in self._open() or not step.may_be_in_effect
             if step not in self._open():
                 step.wait = None
@@ -278,15 +280,15 @@ class ResidualsWorkflow:
             await wait_until(lambda: not self._undos and not self._due(), within=_OPERATOR_WAITS)
         return decided
 
-    async def _carry_out(self, choice: Choice, step: Step, actor: str) -> str:
-        match choice:
+    async def _carry_out(self, decision: Decision, step: Step, actor: str) -> str:
+        match decision.choice:
             case Choice.RETRY | Choice.OVERWRITE:
-                return await self._undo_again(step, actor, overwrites=choice is Choice.OVERWRITE)
+                return await self._undo_again(step, actor, overwrites=decision.choice is Choice.OVERWRITE)
             case Choice.KEEP:
                 step.is_conceded = True
                 return "kept: the other change stands"
             case Choice.DONE_BY_HAND:
-                return await _vouch(step, actor)
+                return await _vouch(step, decision)
             case Choice.GIVE_UP:
                 self._given_up.add(step)
                 self._recorded_as_left.add(step)
@@ -412,17 +414,20 @@ class ResidualsWorkflow:
 # The notifications about a rollback that does not finish.
 
 
-async def _vouch(step: Step, actor: str) -> str:
+async def _vouch(step: Step, decision: Decision) -> str:
     """Take a person's word that an effect is gone, unless the provider says otherwise."""
     # In a conflict, a probe can't tell the call's effect from what a person has left.
-    can_probe = step.tool.probe is not None and step.conflict is None
+    can_probe = step.tool.probe is not None and step.conflict is None and not decision.despite_probe
     answer = (await call_probe(step)).answer if can_probe else ProbeAnswer.UNKNOWN
     if answer is ProbeAnswer.LANDED:
-        return f"not recorded: the probe of {step.tool.name} still finds the effect; remove it, or give it up"
+        return (
+            f"not recorded: the probe of {step.tool.name} still finds the effect. If it can't see an undo by hand, "
+            "as that of a SQL tool can't, run 'countermand saga resolve' with --despite-probe"
+        )
     step.compensation = Compensation.DONE
     step.stray_attempt = False
     step.evidence = "verified" if answer is ProbeAnswer.NOT_LANDED else "returned"
-    step.vouched_by = actor.partition(":")[2]
+    step.vouched_by = decision.by
     return "done by hand, and its probe agrees" if answer is ProbeAnswer.NOT_LANDED else "done by hand"
 
 

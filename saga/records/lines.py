@@ -3,7 +3,7 @@
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -48,6 +48,7 @@ class Filters(Frozen):
     tool: str | None = Field(default=None, min_length=1, max_length=256)
     build: str | None = Field(default=None, min_length=1, max_length=256)
     id: str | None = Field(default=None, min_length=1, max_length=2048)
+    task_queue: str | None = Field(default=None, min_length=1, max_length=1000)
     since: AwareDatetime | None = None
     until: AwareDatetime | None = None
 
@@ -55,7 +56,7 @@ class Filters(Frozen):
     def terms(self) -> list[str]:
         """The search terms that a saga must have, the most selective first."""
         given = {"id": self.id, "thread": self.thread, "batch": self.batch, "build": self.build, "tool": self.tool}
-        return [term(kind, value) for kind, value in given.items() if value]
+        return [term(kind, value) for kind, value in (*given.items(), ("queue", self.task_queue)) if value]
 
 
 class Search(Filters):
@@ -81,14 +82,20 @@ def term(kind: str, value: str) -> str:
 
 
 def contents_of(
-    saga_id: str, state: SagaState, steps: Sequence[RecordedStep], tools: Toolset, *, thread: str = "", build: str = ""
+    saga_id: str,
+    state: SagaState,
+    steps: Sequence[RecordedStep],
+    tools: Toolset,
+    *,
+    labels: Mapping[str, str] | None = None,
 ) -> Contents:
-    """Build a saga's summary, amounts and search terms from its steps with effects."""
+    """Build a saga's summary, amounts and search terms from its steps with effects. ``labels`` adds terms by kind."""
     # The id of a batch's saga, and that of a turn, begin with the batch or the conversation.
     prefix = saga_id.partition("/")[0] if "/" in saga_id else ""
     session = steps[0].call.session if steps else None
-    origin = {"id": saga_id, "thread": session or thread, "batch": "" if session else prefix, "build": build}
-    named = [(kind, value) for kind, value in origin.items() if value] + [("tool", step.tool) for step in steps]
+    origin = {"id": saga_id, "thread": session, "batch": "" if session else prefix}
+    named = [(kind, value) for kind, value in (*origin.items(), *(labels or {}).items()) if value]
+    named += [("tool", step.tool) for step in steps]
     for step in steps:
         tool = tools.find(step.tool)
         declared = {**tool.trust.argument_ids, **tool.trust.result_ids} if tool else {}

@@ -25,7 +25,7 @@ from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_of, read_left_out
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.ids import StepKey
+from countermand.saga.model.ids import SWARM_QUEUE, StepKey
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
@@ -217,7 +217,8 @@ def records_of(client: Client) -> Records:
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
     """Build a closed saga's ``Closing``: its search terms, and its line and body encoded by the client's codec."""
-    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), thread=saga.thread, build=saga.build)
+    labels = {"thread": saga.thread, "build": saga.build, "queue": saga.task_queue.removesuffix(SWARM_QUEUE)}
+    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
     line = SagaLine(
         **contents.model_dump(),
         id=saga.id,

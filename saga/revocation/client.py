@@ -6,14 +6,14 @@ from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 
-from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFailedError
+from temporalio.client import Client, WorkflowExecutionStatus, WorkflowFailureError, WorkflowUpdateFailedError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import JOB
-from countermand.saga.model.reports import UNFINISHED, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, SagaState
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.sagas import read_state
 from countermand.saga.recovery.undo_saga import NotRevocable
@@ -30,14 +30,14 @@ _WORKER_WITHIN = timedelta(seconds=60)
 _FIRST_PAUSE = 0.05
 _LONGEST_PAUSE = 1.0
 
-_IN_PREVIEW = {
+_IN_PREVIEW: dict[str, str] = {
     Prospect.UNDO: "will be undone",
     Prospect.CONFLICT: "with a conflict will be left whole",
     Prospect.UNAVAILABLE: "can't be undone now",
     Prospect.IRREVERSIBLE: "can't be undone",
     Prospect.GONE: "undone already",
 }
-_IN_REPORT = {
+_IN_REPORT: dict[str, str] = {
     SagaState.COMPENSATED: "undone",
     SagaState.PARTLY_COMPENSATED: "undone as far as possible",
     SagaState.COMPENSATING: "still being undone",
@@ -62,7 +62,7 @@ class Revocation(JobStatus):
     def __str__(self) -> str:
         if self.confirmation is not None:
             return in_a_sentence(self)
-        steps = [f"- {step}" for saga in self.sagas for step in saga.for_customer().steps]
+        steps = [f"- {step}" for saga in self.sagas for step in saga.for_customer().deciding_steps]
         return "\n".join([*steps, in_a_sentence(self)])
 
 
@@ -70,8 +70,10 @@ def in_a_sentence(status: JobStatus) -> str:
     """The totals of a job's report so far, or of its preview."""
     is_preview = status.confirmation is None
     totals: Totals = status.preview if is_preview else status.done
-    words: dict[str, str] = {**(_IN_PREVIEW if is_preview else _IN_REPORT)}
+    words = _IN_PREVIEW if is_preview else _IN_REPORT
     parts = [f"{counted(totals.sagas[each], 'saga')} {words[each]}" for each in words if each in totals.sagas]
+    if irreversible := totals.steps.get(Prospect.IRREVERSIBLE):
+        parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
     money = (
         f" Money {'to return' if is_preview else 'returned'}: {', '.join(totals.amounts)}." if totals.amounts else ""
     )
@@ -85,7 +87,7 @@ async def start_preview(client: Client, selection: Selection, *, actor: str) -> 
     cursor = Cursor(ended=datetime.now(UTC))
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
-        raise NotRevocable(f"no committed saga has {selection}; or it is too old, or was revoked already")
+        raise NotRevocable(f"no committed saga is left to take back ({selection})")
     status = JobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
     given = JobInput(status=status, cursor=cursor)
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
@@ -149,8 +151,11 @@ async def confirm(client: Client, job_id: str, confirmation: Confirmation) -> No
             await if_found(handle.execute_update(RevocationJob.confirm, confirmation))
         except WorkflowUpdateFailedError as error:
             raise NotRevocable(str(error.cause)) from error
-    if (await read_status(client, job_id)).confirmation is None:
-        raise NotRevocable(f"{job_id} has nothing to undo, was discarded, or has expired: make a new preview")
+    status = await read_status(client, job_id)
+    if not status.to_undo:
+        raise NotRevocable(f"{job_id} has nothing to undo: confirm a preview only if its to_undo is above 0")
+    if status.confirmation is None:
+        raise NotRevocable(f"{job_id} was discarded, or has expired: make a new preview")
 
 
 async def stop_revoke(client: Client, job_id: str) -> None:
@@ -169,7 +174,7 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
         if run.status is WorkflowExecutionStatus.COMPLETED:
             return await handle.result()
         if run.status not in {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}:
-            raise NotRevocable(f"{job_id} was cut off: make a new preview, which has the sagas that are left")
+            await _raise_failure(client, job_id)
         try:
             return await handle.query(RevocationJob.status, rpc_timeout=_QUERY_TIMEOUT)
         except RPCError as error:
@@ -178,6 +183,14 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
                     f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
                 ) from error
         await asyncio.sleep(_LONGEST_PAUSE)
+
+
+async def _raise_failure(client: Client, job_id: str) -> None:
+    try:
+        await client.get_workflow_handle(job_id).result()
+    except WorkflowFailureError as error:
+        cause = error.cause.__cause__ or error.cause
+        raise NotRevocable(f"{job_id} has ended ({cause}): a new preview has the sagas that are left") from error
 
 
 async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as: Collection[Phase]) -> Revocation:
@@ -198,14 +211,19 @@ async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as:
 async def revocation_lines(client: Client, status: JobStatus) -> AsyncGenerator[SagaPreview]:
     """Read all sagas of a job in the order of their undos: from its report, or else from its preview.
 
-    A revocation that had not ended when the job left it has its current state.
+    A saga whose revocation had not ended when its page was stored has its current state.
     """
     for number in range(1, status.previewed_pages + 1):
         if number > status.reported_pages:
             for each in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
-                yield each.preview
+                may_have_begun = status.confirmation and number == status.reported_pages + 1
+                is_chosen = each.preview.prospect is Prospect.UNDO
+                yield await _with_state(client, each.preview) if may_have_begun and is_chosen else each.preview
             continue
         for line in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
-            is_unfinished = line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
-            state = await read_state(client, line.id) if is_unfinished else None
-            yield line.model_copy(update={"state": state or line.state})
+            yield await _with_state(client, line) if line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION} else line
+
+
+async def _with_state(client: Client, line: SagaPreview) -> SagaPreview:
+    state = await read_state(client, line.id)
+    return line if state is None or state in LASTING else line.model_copy(update={"state": state})

@@ -26,6 +26,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import StoredData, read_start_input
+from countermand.saga.history.runs import read_closed, read_execution
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
 from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
 from countermand.saga.model.outlook import Outlook, mark
@@ -40,17 +41,17 @@ from countermand.saga.revocation.selection import CHOOSE, ChosenSaga, ChosenStep
 T = TypeVar("T")
 
 VALID_FOR = timedelta(days=1)
-"""How long a preview waits for its confirmation."""
+"""How long a preview, or a job that was stopped, waits for its confirmation."""
 
 _AT_ONCE = 8
 """How many sagas a job looks at, or revokes, at the same time."""
 
 _WORKER_WITHIN = timedelta(seconds=15)
 _LOOKS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
+_READS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=10)
 _UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
 
 _READ_PREVIEW = "countermand.read_preview"
-_REVOKE = "countermand.revoke_chosen"
 
 
 class Phase(StrEnum):
@@ -190,7 +191,7 @@ class RevocationJob:
         status = self._status
         if status.phase not in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}:
             raise ApplicationError(f"{status.id} is {status.phase}, so it can't be confirmed")
-        is_same_person = confirmation.by.partition(":")[2] == status.requester.partition(":")[2]
+        is_same_person = _person(confirmation.by) == _person(status.requester)
         if status.four_eyes and is_same_person and status.confirmation is None:
             raise ApplicationError(f"four_eyes: another person than its requester has to confirm {status.id}")
 
@@ -208,7 +209,7 @@ class RevocationJob:
     # The preview.
 
     async def _preview_page(self, cursor: Cursor, forecast: Forecast) -> JobInput:
-        page = await _until_done(CHOOSE, [self._status.selection, cursor], Page)
+        page = await _read(CHOOSE, [self._status.selection, cursor], Page)
         looks = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
         forecaster = Forecaster(forecast)
         previewed: list[Previewed] = []
@@ -223,7 +224,9 @@ class RevocationJob:
             )
         if self._status.phase is Phase.UNCONFIRMED:
             return JobInput(status=self._status, cursor=None)
-        if page.next is None:
+        # A saga that a person has undone by hand does not count as the last one.
+        has_last = self._status.selection.last and any(each.preview.prospect is not Prospect.GONE for each in previewed)
+        if page.next is None or has_last:
             self._set(phase=Phase.PREVIEWED)
             return JobInput(status=self._status, cursor=None)
         return JobInput(status=self._status, cursor=page.next, forecast=forecaster.forecast)
@@ -231,7 +234,7 @@ class RevocationJob:
     # The revocations.
 
     async def _revoke_page(self, number: int) -> None:
-        page = await _until_done(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
+        page = await _read(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
         tasks: list[asyncio.Task[SagaPreview]] = []
         for place, each in enumerate(page):
             before = [tasks[newer] for newer in range(place) if each.must_follow(page[newer])]
@@ -250,7 +253,7 @@ class RevocationJob:
 
     async def _revoke(self, saga: ChosenSaga) -> SagaPreview:
         """Revoke a saga, unless something has changed since the preview."""
-        await workflow.wait_condition(lambda: self._status.phase is not Phase.STOPPED)
+        await self._wait_while_stopped()
         line = Forecaster().judge(saga, await _look_at(saga))
         status = self._status
         if line.prospect is not Prospect.UNDO or status.confirmation is None:
@@ -258,10 +261,23 @@ class RevocationJob:
         job = InJob(id=status.id, requester=status.requester, selection=str(status.selection))
         why = Revoked(by=status.id, actor=status.confirmation.by, job=job)
         try:
-            state = await _until_done(_REVOKE, [saga.id, why, status.confirmation.reason], SagaState)
+            state = await workflow.execute_activity(
+                revoke_chosen,
+                args=[saga.id, saga.execution, why, status.confirmation.reason],
+                start_to_close_timeout=timedelta(hours=1),
+                heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT,
+                retry_policy=_UNTIL_DONE,
+            )
         except ActivityError as error:
             return Forecaster().judge(saga, [_failure_of(error)] * len(saga.steps))
         return line.model_copy(update={"state": state})
+
+    async def _wait_while_stopped(self) -> None:
+        def is_continued() -> bool:
+            return self._status.phase is not Phase.STOPPED
+
+        if not (is_continued() or await wait_until(is_continued, within=VALID_FOR, summary="stopped")):
+            raise ApplicationError("it was stopped, and not continued within a day")
 
     async def _in_slot(self, work: Callable[[], Awaitable[T]]) -> T:
         async with self._slots:
@@ -269,6 +285,10 @@ class RevocationJob:
 
     async def _store(self, kind: Literal["preview", "report"], number: int, page: Sequence[Frozen]) -> None:
         await workflow.execute_child_workflow(StoredData.run, page, id=page_id(self._status.id, kind, number))
+
+
+def _person(actor: str) -> str:
+    return actor.partition(":")[2].casefold()
 
 
 def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) -> Previewed:
@@ -318,15 +338,10 @@ def _failure_of(error: ActivityError) -> str:
     return for_developer("its tool is gone, or has failed", as_one_line(str(cause)))
 
 
-async def _until_done(name: str, args: Sequence[object], result_type: type[T]) -> T:
-    """Run one of the job's own activities, which are idempotent. Raises ``ActivityError`` if that can't succeed."""
+async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:
+    """Read a page. If that keeps failing, as for a record that was edited, the job fails."""
     return await workflow.execute_activity(
-        name,
-        args=args,
-        result_type=result_type,
-        start_to_close_timeout=timedelta(hours=1) if name == _REVOKE else CALL_TIMEOUT,
-        heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT if name == _REVOKE else None,
-        retry_policy=_UNTIL_DONE,
+        name, args=args, result_type=result_type, start_to_close_timeout=CALL_TIMEOUT, retry_policy=_READS
     )
 
 
@@ -336,11 +351,21 @@ async def read_preview(workflow_id: str) -> list[Previewed]:
     return await read_start_input(activity.client(), workflow_id, list[Previewed])
 
 
-@activity.defn(name=_REVOKE)
-async def revoke_chosen(saga_id: str, why: Revoked, reason: str) -> SagaState:
+@activity.defn(name="countermand.revoke_chosen")
+async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str) -> SagaState:
     """Revoke a saga, or wait for the revocation that has begun."""
     async with heartbeats():
         try:
+            await _check_not_reused(saga_id, execution)
             return (await revoke_as(activity.client(), saga_id, why, reason)).state
         except NotRevocable as error:
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
+
+
+async def _check_not_reused(saga_id: str, execution: str) -> None:
+    """A revocation undoes the newest saga of an id. Raises ``NotRevocable`` unless that is the one that was chosen."""
+    newest = await read_execution(activity.client(), saga_id)
+    if newest is None and (record := await read_closed(activity.client(), saga_id)):
+        newest = record.steps[0].call.execution
+    if newest != execution:
+        raise NotRevocable(f"a later saga has the id {saga_id!r} too")

@@ -25,7 +25,7 @@ _REMEMBERED = 10_000
 _MOST_SHOWN = 10
 
 _CANNOT_LOOK = "its tool can't look for a later change"
-_CHANGED_BY_LATER = "it has changed since, perhaps only by steps that are undone before it"
+_AFTER_OTHERS = "it can only be checked once later steps on the same object are undone"
 
 
 class Prospect(StrEnum):
@@ -33,7 +33,7 @@ class Prospect(StrEnum):
 
     Attributes:
         UNDO: It will be undone.
-        UNCHECKED: Its undo will run, but its tool could not look for later changes.
+        UNCHECKED: Its undo will run, but its tool could not look for later changes, or not yet.
         CONFLICT: A person, or a saga that is not undone, has changed the same thing since.
         IRREVERSIBLE: It stays in effect.
         UNAVAILABLE: Its tool is gone, or its provider has not answered.
@@ -120,6 +120,12 @@ class SagaPreview(Frozen):
     def is_fine(self) -> bool:
         """Whether nothing of it is left that could be undone, or will be after its revocation."""
         return self.outcome in FINE
+
+    @property
+    def deciding_steps(self) -> tuple[StepPreview, ...]:
+        """Its steps; or if it is left whole, only those that are the reason."""
+        is_left = self.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}
+        return tuple(step for step in self.steps if not is_left or step.prospect is self.prospect)
 
     def for_customer(self) -> "SagaPreview":
         """A copy without other people's values, and without the text of errors."""
@@ -227,8 +233,10 @@ class Forecaster:
         follows_another = any(mark in touched or mark in self._touched for mark in look.changes)
         if look.obstacle and not follows_another:
             return preview(Prospect.CONFLICT, look.obstacle, look.differences)
-        if not look.has_looked or (look.obstacle and not look.cells):
-            return preview(Prospect.UNCHECKED, _CHANGED_BY_LATER if look.has_looked else _CANNOT_LOOK)
+        if not look.has_looked or (follows_another and not look.is_gone and (look.obstacle or not look.cells)):
+            return preview(
+                Prospect.UNCHECKED, _AFTER_OTHERS if look.has_looked else _CANNOT_LOOK, [cell.shown for cell in stale]
+            )
         is_gone = look.is_gone or (look.cells and not stale)
         how = "" if look.cells else step.undo
         return preview(Prospect.GONE) if is_gone else preview(Prospect.UNDO, how, [cell.shown for cell in stale])

@@ -7,7 +7,7 @@ later change, whichever began first.
 from datetime import datetime
 from typing import Self
 
-from pydantic import AwareDatetime, Field, model_validator
+from pydantic import AwareDatetime, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 from temporalio import activity
 from temporalio.client import Client
 
@@ -48,6 +48,9 @@ class Selection(Filters):
         until: They began before this time.
         after: They began after the saga with this id, such as a turn of the thread.
         last: Only the newest of them.
+        task_queue: That of their application. ``Countermand.preview_revoke`` sets its own.
+
+    A filter that is passed must have a value. Otherwise a missing user id would choose the sagas of all users.
 
     Example::
 
@@ -55,17 +58,23 @@ class Selection(Filters):
     """
 
     tenant: str = Field(default="default", pattern=ID_PATTERN)
-    after: str | None = Field(default=None, max_length=256)
+    after: str | None = Field(default=None, min_length=1, max_length=256)
     last: bool = False
 
     @model_validator(mode="after")
     def _chooses_something(self) -> Self:
-        if not any(value for name, value in self if name != "tenant"):
+        if missing := [name for name, value in self if value is None and name in self.model_fields_set]:
+            raise ValueError(f"{missing[0]} is None: pass a value, or leave it out to choose any")
+        if not any(value for name, value in self if name not in {"tenant", "task_queue"}):
             raise ValueError("this would choose every saga: give a thread, batch, user, tool, build, id or time")
         return self
 
+    @model_serializer(mode="wrap")
+    def _without_missing(self, serialize: SerializerFunctionWrapHandler) -> dict[str, object]:
+        return {name: value for name, value in serialize(self).items() if value is not None}
+
     def __str__(self) -> str:
-        given = self.model_dump(mode="json", exclude_defaults=True)
+        given = self.model_dump(mode="json", exclude_defaults=True, exclude={"task_queue"})
         return ", ".join(name if value is True else f"{name} {value}" for name, value in given.items() if value)
 
     @property
@@ -145,7 +154,7 @@ async def read_page(client: Client, selection: Selection, cursor: Cursor, *, lim
             sagas.append(_chosen(client, record, place))
             steps += len(record.steps)
         if steps >= _PAGE_STEPS or place is places[-1]:
-            is_last = selection.last or (place is places[-1] and len(places) < limit)
+            is_last = place is places[-1] and len(places) < limit
             return Page(sagas=tuple(sagas), next=None if is_last else Cursor(ended=place.ended, saga=place.saga))
     return Page(sagas=(), next=None)
 

@@ -59,11 +59,15 @@ class Tracker:
 
     def editing(self, **options: Any) -> SagaTool:
         """The tool ``edit``, which is restorable."""
+
+        def write(number: int, value: Issue) -> None:
+            self.update(number, value)
+
         declared: Any = {
             # Sagas of other tests may still hold the locks of their trackers.
             "locks": f"{self._name}:{{number}}",
             "read": self.get,
-            "write": lambda number, value: self.update(number, value),  # noqa: PLW0108 - without the version
+            "write": write,
             "fields": ["title", "body", "due"],
             "guarantees": PROMPT,
         }

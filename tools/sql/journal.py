@@ -117,7 +117,8 @@ def preview_undo(tables: Tables, call: StepContext) -> Outlook:
     marks = [*marks_of(tables, changes)]
     outlook = Outlook(
         cells=tuple(_cells_of(tables, changes))[:_MOST_PREVIEWED],
-        changes=tuple(mark(each.resource) for each in marks if not each.shared)[:_MOST_PREVIEWED],
+        # The undos of one counter keep their order too: a credit can only be taken back after the debit that used it.
+        changes=tuple(mark(each.resource) for each in marks if each.change or not each.shared)[:_MOST_PREVIEWED],
         uses=tuple(mark(each.resource) for each in marks if each.shared)[:_MOST_PREVIEWED],
     )
     try:
@@ -129,7 +130,7 @@ def preview_undo(tables: Tables, call: StepContext) -> Outlook:
     except OperationalError:
         raise
     except Busy:
-        return outlook.model_copy(update={"obstacle": "a saga that is still open has changed its rows"})
+        return outlook.model_copy(update={"obstacle": "another saga has changed its rows"})
     except (ToolRefused, DBAPIError) as error:
         reason = reason_of(error) if isinstance(error, DBAPIError) else str(error)
         return outlook.model_copy(update={"obstacle": for_developer("its rows can't be restored", reason)})

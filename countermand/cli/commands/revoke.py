@@ -21,6 +21,7 @@ from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
     NEEDS_ATTENTION,
+    OPEN,
     USAGE,
     CommandError,
     Json,
@@ -109,10 +110,10 @@ async def revoke(
     if saga_id and not (chosen or dry_run or csv):
         return await _revoke_one(saga_id, who, reason, as_json=json_output)
     if csv is not None:
-        check_output_folder(csv)
+        check_output_folder(csv, "--csv")
     if not (dry_run or yes or job or sys.stdin.isatty()):
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
-    selection = None if job else _selection({**chosen, "id": saga_id})
+    selection = None if job else _selection({**chosen, **({"id": saga_id} if saga_id else {})})
     serve_local_undos()
     async with temporal_client() as client:
         job_id = await start_preview(client, selection, actor=f"operator:{who}") if selection else job or ""
@@ -133,6 +134,12 @@ async def revoke(
         await _write(client, found, csv, as_json=json_output)
     if found.phase in {Phase.PREVIEWED, Phase.STOPPED} and found.to_undo:
         stderr().print(f"To undo them: countermand saga revoke --job {job_id}", soft_wrap=True)
+    return _exit_code(found)
+
+
+def _exit_code(found: JobStatus) -> int:
+    if found.phase is Phase.STOPPED:
+        return OPEN
     totals = found.done if found.confirmation else found.preview
     return COMMITTED if totals.sagas.keys() <= FINE else NEEDS_ATTENTION
 
@@ -211,7 +218,9 @@ async def show_revocation(client: Client, status: JobStatus, console: Console) -
     if status.confirmation is None and shown > _SHOWN_UNDOS:
         console.print(f"… and {shown - _SHOWN_UNDOS:,} more without a problem; --csv lists all.", style="dim")
     console.print(in_a_sentence(status), style="bold", soft_wrap=True)
-    if status.four_eyes and status.confirmation is None:
+    if status.phase is Phase.UNCONFIRMED and status.to_undo:
+        console.print("This preview was discarded, or has expired. Nothing was changed.")
+    elif status.four_eyes and status.confirmation is None:
         console.print("Their policy has four_eyes, so another person has to confirm.", style="yellow")
 
 
@@ -221,9 +230,7 @@ def _show_saga(saga: SagaPreview, console: Console) -> None:
         return
     is_left = saga.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}
     console.print(one_line(f"{saga.id}: {saga.summary}{' (left whole)' if is_left else ''}"), soft_wrap=True)
-    for step in saga.steps:
-        if is_left and step.prospect is not saga.prospect:
-            continue
+    for step in saga.deciding_steps:
         console.print(f"  {step.no}. {one_line(str(step))}", style=_STYLES.get(step.prospect), soft_wrap=True)
         for value in step.values:
             old, ours = (json.dumps(each, ensure_ascii=False) for each in (value.old, value.ours))

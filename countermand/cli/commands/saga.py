@@ -260,6 +260,7 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
         print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
         return COMMITTED
     table = Table("saga", "state", "user", "started (UTC)", "what it did")
+    table.columns[1].no_wrap = True
     for line in lines:
         table.add_row(line.id, line.state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
     stdout().print(table if lines else "No sagas found.")
@@ -369,6 +370,7 @@ async def resolve(
     keep: Annotated[bool, Parameter(help="In a conflict: let the other change stand.")] = False,
     overwrite: Annotated[bool, Parameter(help="In a conflict: undo the call over the other change.")] = False,
     done_by_hand: Annotated[bool, Parameter(help="Vouch that its effect is gone; requires --reason.")] = False,
+    despite_probe: Annotated[bool, Parameter(help="With --done-by-hand: also if its probe finds the effect.")] = False,
     give_up: Annotated[bool, Parameter(help="Keep the effect; requires --reason.")] = False,
     accept: Annotated[
         bool, Parameter(help="Keep all effects, and count the saga as committed; requires --reason.")
@@ -394,7 +396,9 @@ async def resolve(
         raise CommandError(
             "choose exactly one of --retry, --keep, --overwrite, --done-by-hand, --give-up and --accept", USAGE
         )
-    decision = Decision(step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason)
+    decision = Decision(
+        step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason, despite_probe=despite_probe
+    )
     serve_local_undos()
     async with temporal_client() as client:
         tools = await tools_for(client, saga_id)

@@ -60,11 +60,11 @@ def checked_id(option: str, value: str) -> str:
     return value
 
 
-def check_output_folder(path: Path) -> None:
-    """Raise ``CommandError`` unless the folder of the file that ``--output`` names exists."""
+def check_output_folder(path: Path, option: str = "--output") -> None:
+    """Raise ``CommandError`` unless the folder of the file that an option names exists."""
     if not path.parent.is_dir():
         raise CommandError(
-            f"--output: the folder {path.parent} does not exist: create it, or choose another file", USAGE
+            f"{option}: the folder {path.parent} does not exist: create it, or choose another file", USAGE
         )
 
 

@@ -39,8 +39,11 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     """Start a preview, and return its job."""
     check_may_revoke(call, call.site.template.graph)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
-    user = (given.user and account_named(given.user)) if _is_operator(call) else call.user.name
-    selection = given.model_copy(update={"tenant": call.user.tenant, "user": user})
+    if _is_operator(call):
+        reach = {"user": given.user and account_named(given.user)}
+    else:
+        reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
+    selection = given.model_copy(update={"tenant": call.user.tenant, **reach})
     return {"job": (await jobs.start_preview(call.site.client, selection, actor=_actor(call))).removeprefix(JOB)}
 
 

@@ -241,6 +241,7 @@ def test_a_dry_run_shows_the_current_values(sagas: Countermand, tracker: Tracker
     with sagas.transaction(dry_run=True) as saga:
         tracker.editing(fields=["title"])(1, title="ours")
 
+    assert saga.report
     assert [line.current for line in saga.report.plan] == [{"title": "first"}]
     assert tracker.issues[1]["version"] == 1
 

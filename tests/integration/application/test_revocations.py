@@ -37,6 +37,10 @@ class Ticket(BaseModel):
     title: str | None
 
 
+class Transfer(BaseModel):
+    amount: int
+
+
 class Team:
     """An application with a tracker, whose sagas belong to a user of its own."""
 
@@ -185,6 +189,38 @@ def test_sql_rows_are_previewed(team: Team, tmp_path: Path) -> None:
         assert titles == ["first", "theirs", "noted by a person"]
 
 
+def test_a_credit_is_taken_back_after_the_debit_that_has_used_it(team: Team, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "bank.db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER CHECK (balance >= 0))")
+        database.execute("INSERT INTO accounts VALUES (1, 0)")
+
+        @sql_tool(Database("BANK_DATABASE", default=f"sqlite:///{tmp_path}/bank.db"))
+        def transfer(rows: Rows, args: Transfer) -> Transfer:
+            """Change the balance."""
+            rows.add("accounts", 1, balance=args.amount)
+            return args
+
+        team.sagas.add(transfer)
+        for amount in (10, -10):
+            team.commit(partial(transfer.invoke, {"amount": amount}))
+
+        assert team.confirm(team.preview()).done.sagas == {"compensated": 2}
+        assert database.execute("SELECT balance FROM accounts").fetchall() == [(0,)]
+
+
+def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_already(team: Team) -> None:
+    team.retitle(1, "bad")
+    team.retitle(2, "bad")
+    team.tracker.update(2, {"title": "second"})
+    with Countermand(settings=team.sagas.settings, name="another") as another:
+        with another.transaction(principal=Principal(user=team.user)):
+            team.desk.book("seat")
+
+        team.confirm(team.preview(last=True))
+
+    assert (team.titles, team.desk.booked) == (["first", "second"], ["seat"])
+
+
 def test_files_are_previewed(team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COUNTERMAND_TEST_FOLDER", str(tmp_path / "state"))
     (root := tmp_path / "project").mkdir()
@@ -274,6 +310,8 @@ async def test_a_job_is_stopped_and_continued(own: Countermand) -> None:
 def test_a_selection_without_a_filter_is_refused() -> None:
     with pytest.raises(ValueError, match="every saga"):
         Selection()
+    with pytest.raises(ValueError, match="user is None"):
+        Selection(user=None, last=True)
     with pytest.raises(ValueError, match="at least 1 character"):
         Selection(user="", tool="refund")
 

@@ -99,7 +99,7 @@ def test_a_server_that_streams_only_its_models_chunks_shows_the_rollback(sagas: 
     model = ScriptedModel.calling("book", {"what": "seat"}, {"what": "car"})
     agent = sagas.wrap(create_agent(model, [desk.book]), on_rollback="return")
 
-    stream = agent.stream(GO, stream_mode="messages")
+    stream: Any = agent.stream(GO, stream_mode="messages")
     shown = [said.text for said, at in stream if isinstance(said, AIMessageChunk) and at["langgraph_node"] == "model"]
 
     assert "".join(shown).startswith("Done.\n\nThis transaction was rolled back")

@@ -18,7 +18,16 @@ from pydantic import BaseModel
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, CountermandError, SagaRolledBack, Settings, ToolRefused, ToolUnavailable
+from countermand import (
+    Countermand,
+    CountermandError,
+    SagaRolledBack,
+    Settings,
+    StepContext,
+    ToolRefused,
+    ToolUnavailable,
+    UndoConflict,
+)
 from countermand.testing import until
 from countermand.tools import SagaTool, ToolDeclarationError
 from countermand.tools.files import undoable
@@ -82,6 +91,9 @@ def rolled_back(sagas: Countermand, work: Callable[[], object]) -> SagaRolledBac
     return raised.value
 
 
+CALL = StepContext(saga_id="saga", step_no=1, key="saga:1")
+
+
 class Step:
     """One call by its key, as the saga's activities make it."""
 
@@ -89,13 +101,13 @@ class Step:
         self._tool: Any = writer(root)
 
     def call(self, path: str, text: str) -> str:
-        return self._tool.wrapped.func(idempotency_key="k", file_path=path, text=text)
+        return self._tool.wrapped.func(idempotency_key=CALL.key, file_path=path, text=text)
 
     def undo(self, result: str | None = None) -> bool:
-        return self._tool.definition.declared.undo(key="k", result=result).effective
+        return self._tool.definition.declared.undo(call=CALL, result=result).effective
 
     def probe(self) -> str | None:
-        return self._tool.definition.declared.probe(key="k")
+        return self._tool.definition.declared.probe(key=CALL.key)
 
 
 def in_another_process(root: Path, code: str) -> int:
@@ -224,7 +236,7 @@ def test_after_a_crash_in_a_call_nothing_is_overwritten_or_reported_as_undone(ro
     for repeated in (step.probe, lambda: step.call("a", "x")):
         with pytest.raises(ToolUnavailable, match="cut off"):
             repeated()
-    with pytest.raises(ToolRefused, match=f"conflict: {root}/a "):
+    with pytest.raises(UndoConflict, match=f"^{root}/a "):
         step.undo()
     assert hashes(root) == left
 
@@ -248,7 +260,7 @@ def test_a_change_by_a_person_is_a_conflict(root: Path, change: str) -> None:
     CHANGES[change](root / "a")
     left = hashes(root)
 
-    with pytest.raises(ToolRefused, match=f"conflict: {root}/a "):
+    with pytest.raises(UndoConflict, match=f"^{root}/a "):
         step.undo()
     assert hashes(root) == left
 

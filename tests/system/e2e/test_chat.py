@@ -263,9 +263,13 @@ async def test_an_order_commits_although_its_worker_is_killed_between_two_steps(
     assert (done.count("payments.capture"), done.count("cloud.create_cluster")) == (1, 1)
 
 
-async def test_undo_takes_back_the_last_order_after_a_preview(commands: Commands, world: WorldUnderTest) -> None:
+async def test_undo_takes_back_the_last_order_after_a_preview(
+    commands: Commands, embedded_world: WorldUnderTest
+) -> None:
     ran = await commands.run("chat", "--yes", "-m", ORDER, "-m", "/undo")
 
     assert "send_confirmation" in ran.out.partition("can't be undone")[0]
-    assert "1 saga undone as far as possible. Money returned:" in " ".join(ran.out.split())
-    assert {effect.provider for effect in await world.active_effects()} == {"mail"}
+    assert "1 saga undone as far as possible; 1 irreversible step in effect. Money returned:" in " ".join(
+        ran.out.split()
+    )
+    assert {effect.provider for effect in await embedded_world.active_effects()} == {"mail"}

@@ -116,7 +116,7 @@ def edit_and_fail(
     assert isinstance(raised.value.__cause__, LookupError), seed
     if mine:
         assert mine[0].read_text() == "a person's work", seed
-        assert f"conflict: {mine[0]} " in report.model_dump_json(), seed
+        assert f"later change: {mine[0]} " in report.model_dump_json(), seed
     else:
         assert hashes(place) == before, seed
     return report.state

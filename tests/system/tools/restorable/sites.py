@@ -6,6 +6,7 @@ Each run has a repository or a calendar to itself, which has the run's name.
 import importlib
 import os
 import sys
+from http import HTTPStatus
 from pathlib import Path
 from random import Random
 from types import ModuleType
@@ -165,7 +166,7 @@ class Radicale:
     def state(self, run: str) -> State:
         state: State = {}
         for uid in self._UIDS:
-            if (stored := self._api.get(f"{run}/{uid}.ics")).status_code != httpx.codes.NOT_FOUND:
+            if (stored := self._api.get(f"{run}/{uid}.ics")).status_code != HTTPStatus.NOT_FOUND:
                 lines = [line.partition(":") for line in stored.raise_for_status().text.splitlines()]
                 state |= {f"{uid}/{name}": value for name, _, value in lines if name not in {"BEGIN", "END"}}
         return state
@@ -187,7 +188,7 @@ class Radicale:
         uid = draw.choice(("standup", *self._UIDS))
         field = draw.choice(("SUMMARY", "SUMMARY", "LOCATION", "DESCRIPTION"))
         stored = self._api.get(f"{run}/{uid}.ics")
-        if stored.status_code == httpx.codes.NOT_FOUND:
+        if stored.status_code == HTTPStatus.NOT_FOUND:
             return {}
         others = "\n".join(line for line in stored.text.splitlines() if not line.startswith(f"{field}:"))
         edited = others.replace("END:VEVENT", f"{field}:{text}\nEND:VEVENT")
