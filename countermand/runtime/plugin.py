@@ -123,6 +123,7 @@ class CountermandPlugin(SimplePlugin):
         self.graphs = GraphHost(served, self.conversations, feed, prices or {})
         contexts = ContextActivities(self.conversations)
         audit_writers = [AuditWriter(audit)] if audit else []
+        self._audit_writers = audit_writers
         notifiers = [Notifier(notify, site)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = langsmith_tracers()
@@ -205,6 +206,8 @@ class CountermandPlugin(SimplePlugin):
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
+            for writer in self._audit_writers:
+                writer.build = deployment.version.build_id
         return config
 
     @override

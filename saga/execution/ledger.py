@@ -123,15 +123,8 @@ class Ledger:
             answer=self.answer,
             repeated=repeated_steps(self.steps),
             thread=self.thread,
-            build=self._build(),
             four_eyes=self.four_eyes,
         )
-
-    def _build(self) -> str:
-        """The build id of the saga's worker. That of a later recovery or revocation says nothing about its calls."""
-        info = workflow.info()
-        version = info.get_current_deployment_version()
-        return version.build_id if version and info.workflow_id == self.saga_id else ""
 
     def _failed_tool(self, cause: Cause) -> str | None:
         # An agent that gives up after a refusal names no step.

@@ -236,7 +236,7 @@ class ClosedSaga(Frozen):
     answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
     repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_, description="Done before: never undone.")
     thread: str = Field(default="", exclude_if=not_, description="The thread or the conversation in which it ran.")
-    build: str = Field(default="", exclude_if=not_, description="The build id of the worker that ended it.")
+    build: str = Field(default="", exclude_if=not_, description="That of its worker; set when it is written.")
     four_eyes: bool = Field(default=False, exclude_if=not_, description="That of its policy.")
 
     @property

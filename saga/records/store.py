@@ -26,7 +26,7 @@ from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import SWARM_QUEUE, StepKey
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
@@ -246,10 +246,15 @@ async def _unsealed(client: Client, sealed: bytes, model: type[ModelT]) -> Model
 
 
 class AuditWriter(Interceptor):
-    """Provides the activity that appends to the audit log, and turns on auditing for the worker's sagas."""
+    """Provides the activity that appends to the audit log, and turns on auditing for the worker's sagas.
+
+    Attributes:
+        build: The build id of this process's workers, if they have one. A saga runs on a single build.
+    """
 
     def __init__(self, log: AuditLog) -> None:
         self._log = log
+        self.build = ""
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
@@ -264,7 +269,10 @@ class AuditWriter(Interceptor):
         record = None
         if closed is not None:
             steps = tuple([await _in_full(step) for step in closed.steps])
-            closed = closed.model_copy(update={"steps": steps, "task_queue": activity.info().task_queue})
+            # The build of a later revocation says nothing about the saga's calls.
+            build = self.build if closed.state in LASTING else ""
+            of_worker = {"task_queue": activity.info().task_queue, "build": build}
+            closed = closed.model_copy(update={"steps": steps, **of_worker})
             record = partial(write, await prepare(activity.client(), closed))
         return await asyncio.to_thread(self._log.append, entries.saga_id, entries.entries, record)
 
