@@ -46,16 +46,16 @@ class Figure:
 
 
 FIGURES = (
-    Figure("Your own graph: latency", "own_graph.py", "p50_ratio", 0.4),
+    Figure("Your own graph: latency", "own_graph.py", "p50_ratio"),
     Figure("Your own graph: added latency, against DBOS", "own_graph.py", "added_vs_dbos", 1),
-    Figure("The same with 3 writes", "own_graph.py --writes 3", "added_vs_dbos"),
+    Figure("The same with 3 writes", "own_graph.py --writes 3", "added_vs_dbos", 1.6),
     Figure("The same with a 300 ms model", "own_graph.py --model-ms 300", "added_vs_dbos"),
-    Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio", 1.5),
+    Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio"),
     Figure("Step 500 of a saga: latency", "long_saga.py", "step_ratio", 1.2),
     Figure("Guarding your own graph: time at the start", "startup.py", "import_ratio", 0.5),
-    Figure("A plan: latency", "saga.py", "p50_ratio", 1.1),
+    Figure("A plan: latency", "saga.py", "p50_ratio"),
     Figure("A plan: throughput", "saga.py", "throughput_ratio"),
-    Figure("A swarm, instant model: throughput", "swarm.py", "throughput_ratio", 1.3),
+    Figure("A swarm, instant model: throughput", "swarm.py", "throughput_ratio"),
     Figure("A swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95),
     Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.3),

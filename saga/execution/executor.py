@@ -480,17 +480,18 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
     in_effect = [step for step in reversed(later) if step.may_be_in_effect and not (step.irreversible or step.stays)]
     for step in in_effect:
         step.compensation = Compensation.PENDING
-    failing: list[Step] = []
+    unsettled: list[Step] = []
     for step in in_effect:
-        if step in waiting_undos([step, *failing]):
+        if step in waiting_undos([step, *unsettled]):
+            unsettled.append(step)
             continue
         await undo_step(ledger, step)
         if stop_at_failure:
             await await_undo(ledger, step)
-        if step.may_be_in_effect:
-            if stop_at_failure:
-                return
-            failing.append(step)
+        if step.may_be_in_effect and stop_at_failure:
+            return
+        if not step.settled:
+            unsettled.append(step)
 
 
 async def hold_residuals(ledger: Ledger) -> None:

@@ -222,7 +222,7 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
 
     Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. Independent undos,
     checks and steps in doubt neither wait nor block others. But while an irreversible step is unsettled, the saga
-    may be past its pivot, so all undos wait for that step.
+    may be past its pivot, so all undos wait for that step. See ``_late_update_of`` for the other exception.
     """
     unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
     unfinished = [step for step in unfinished if not step.is_conceded]
@@ -234,11 +234,31 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
         and (pivots or not (step.tool.execution.independent_undo or step.check or step.in_doubt))
     ] + pivots
     last = {step.call.execution: step for step in ordered}
-    return {
+    waiting = {
         step: last[step.call.execution]
         for step in ordered
         if step is not last[step.call.execution] and step.compensation is Compensation.PENDING
     }
+    for step in unfinished:
+        if step.compensation is Compensation.PENDING and (update := _late_update_of(step, steps)):
+            waiting.setdefault(step, update)
+    return waiting
+
+
+def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
+    """A later update that may still land on the object that a step's undo would restore or delete.
+
+    Say step 1 has set a title from "a" to "b", and step 2, which has no answer, may still set it to "c". If step 1
+    were undone now, a check that finds "c" would restore "b", and the saga would pass for compensated.
+    """
+    if step.snapshot is None or step.check is not None:
+        return None
+    for later in steps:
+        # A creation has no lock that names its object.
+        may_share_object = not step.tool.reads_first or bool({*step.call.locks} & {*later.call.locks})
+        if later.no > step.no and later.tool.reads_first and later.is_watched and may_share_object:
+            return later
+    return None
 
 
 def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:

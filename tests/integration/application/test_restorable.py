@@ -4,9 +4,11 @@
 
 import asyncio
 import threading
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
@@ -15,7 +17,7 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, CountermandError, SagaReport, SagaRolledBack, ToolRefused, restorable
+from countermand import Countermand, CountermandError, Guarantees, SagaReport, SagaRolledBack, ToolRefused, restorable
 from countermand.operations import Choice, Decision, decide
 from countermand.tools import ToolDeclarationError
 from tests.support.mcp.shop import load_tools
@@ -123,6 +125,28 @@ def test_a_call_without_an_answer_is_found_by_its_values(sagas: Countermand, tra
     tracker.after_edit = lose_the_answer
 
     report = rolled_back(sagas, lambda: edit(1, title="ours"))
+
+    assert (report.state, tracker.issues[1]["title"]) == ("compensated", "first")
+
+
+@pytest.mark.parametrize("lands", [False, True])
+def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
+    sagas: Countermand, tracker: Tracker, *, lands: bool
+) -> None:
+    @restorable(
+        read=lambda: tracker.get(1),
+        write=lambda value: tracker.update(1, value),
+        fields=["title"],
+        locks=uuid.uuid4().hex,
+        guarantees=Guarantees(late_calls_within=timedelta(seconds=0.6)),
+    )
+    def retitle(title: str) -> None:
+        if title == "late":
+            threading.Timer(0.3, lambda: lands and tracker.update(1, {"title": title})).start()
+            raise TimeoutError
+        tracker.update(1, {"title": title})
+
+    report = rolled_back(sagas, lambda: retitle("early"), lambda: retitle("late"))
 
     assert (report.state, tracker.issues[1]["title"]) == ("compensated", "first")
 

@@ -4,23 +4,28 @@ import asyncio
 import dataclasses
 import uuid
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from temporalio.client import Client, WorkflowHandle
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from countermand import SagaReport, SagaState
+from countermand import Plan, SagaReport, SagaState, Selection
+from countermand.operations import NotRevocable, preview_revoke
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
+from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stuck import stranded_steps
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.payments import CapturePayment
 from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
 from tests.support.servers.namespaces import new_namespace
@@ -62,6 +67,20 @@ async def test_running_sagas_finish_on_their_version_after_an_upgrade(
     assert {report.state for report in reports} == {SagaState.COMMITTED}
     assert [len(report.steps) for report in reports] == [2] * count + [3] * count
     assert len(await world.active_effects()) == 5 * count
+
+
+async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> None:
+    create_development_key(tmp_path)
+    async with audited_sagas(temporal_local, world, tmp_path) as env:
+        queue = f"versioned-{uuid.uuid4().hex[:8]}"
+        async with build_worker(env.client, task_queue=queue, deployment=deployment_of(queue, "7")):
+            await until(lambda: activated(env.client, queue, "7"))
+            saga = await execute_plan(env.client, Plan(steps=ORDER_PLAN[:2]), task_queue=queue)
+            preview = await preview_revoke(env.client, Selection(build="7"), actor="operator:ada")
+            with pytest.raises(NotRevocable):
+                await preview_revoke(env.client, Selection(build="8"), actor="operator:ada")
+
+    assert [chosen.id for chosen in preview.sagas] == [saga.id]
 
 
 async def activated(client: Client, queue: str, build: str) -> bool:

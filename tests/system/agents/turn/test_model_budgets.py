@@ -145,7 +145,7 @@ async def test_a_budget_in_money_needs_the_price_of_the_model(saga_env: DemoEnv,
 
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.INVALID
-    assert f"{model} has no price in USD" in result.text
+    assert f"{model} has no price in USD" in result.saga.cause.message
     assert await saga_env.world.ledger() == []
 
 

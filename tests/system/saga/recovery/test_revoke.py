@@ -64,7 +64,7 @@ async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("dns.register", "http_503")
     failed = await saga_env.run_plan(*ORDER_PLAN)
 
-    with pytest.raises(NotRevocable, match="only a committed saga"):
+    with pytest.raises(NotRevocable, match="only a committed or kept saga"):
         await revoke(saga_env.client, failed.id, by="ada", actor="operator:ada", reason="?")
     with pytest.raises(NotRevocable, match="does not exist"):
         await revoke(saga_env.client, "no-such-saga", by="ada", actor="operator:ada", reason="?")
