@@ -41,7 +41,8 @@ def environment(tmp_path: Path) -> Generator[Environment]:
 def test_the_base_install_is_small(wheel: Path) -> None:
     added = resolve("langchain", str(wheel)).keys() - resolve("langchain").keys()
 
-    assert len(DIRECT) <= 17
+    # One of them, markdown-it-py, comes with rich anyway.
+    assert len(DIRECT) <= 18
     assert len(added) <= 32, sorted(added)
 
 

@@ -40,7 +40,7 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     check_may_revoke(call, call.site.template.graph)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
     if _is_operator(call):
-        reach = {"user": given.user and account_named(given.user)}
+        reach = {"user": account_named(given.user)} if given.user else {}
     else:
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})

@@ -103,7 +103,7 @@ async def test_every_order_that_would_have_committed_commits_after_a_kill(
         assert order.files("called") == ["flight", "hotel", *["hotel"] * point.endswith("-effect")], case
         assert len(order.files("notified")) == ("undeclared" in point), case
         assert turn.text == "Done." or point not in commits, case
-        assert ("notify would run again" in turn.text) is (point == "undeclared"), case
+        assert ("notify would run again" in str(turn.saga.cause)) is (point == "undeclared"), case
 
 
 @pytest.mark.sampled(every=2)
