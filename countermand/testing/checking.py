@@ -146,7 +146,8 @@ async def acheck(
     trials: list[Trial] = []
     with ExitStack() as resources:
         if isinstance(subject, Countermand):
-            sagas, graph = subject, None
+            sagas = subject
+            graph = None
         else:
             is_chat = isinstance(subject, str) and isinstance(messages[0], str)
             sagas, graph = application_of(subject, resources, served=is_chat)

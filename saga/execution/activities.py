@@ -337,7 +337,9 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
     async with _watched(watcher, step.call), _tool_errors():
         await check_environment(step.call)
         await _check_not_restored(step.call)
-        stored, result, snapshot = step.args, step.result, step.snapshot
+        stored = step.args
+        result = step.result
+        snapshot = step.snapshot
         if step.left_out is not None:
             stored, result, snapshot = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args = _recorded_args(tool, stored)
@@ -383,7 +385,8 @@ def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
         may_still_land = attempts.may_still_land(step.call)
         async with _attempt(attempts):
             await check_environment(step.call)
-            args, snapshot = step.args, step.snapshot
+            args = step.args
+            snapshot = step.snapshot
             if step.left_out is not None:
                 args, _, snapshot = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
             try:

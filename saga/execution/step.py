@@ -508,11 +508,14 @@ class Step:
 
     def _in_conflict(self) -> Residual:
         if self.is_conceded:
-            status, what = ResidualStatus.IN_EFFECT, "gave way to a later change"
+            status = ResidualStatus.IN_EFFECT
+            what = "gave way to a later change"
         elif self.outcome is Outcome.UNKNOWN:
-            status, what = ResidualStatus.IN_DOUBT, "is in doubt"
+            status = ResidualStatus.IN_DOUBT
+            what = "is in doubt"
         else:
-            status, what = ResidualStatus.CONFLICT, "is in conflict with a later change"
+            status = ResidualStatus.CONFLICT
+            what = "is in conflict with a later change"
         return Residual(
             step_no=self.no,
             key=self.call.step_key,

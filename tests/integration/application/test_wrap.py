@@ -91,7 +91,8 @@ def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: D
 @pytest.mark.parametrize("rollback", ["on_refusal", "on_error"])
 def test_an_answer_in_a_tools_place_is_a_refusal(sagas: Countermand, desk: Desk, rollback: Any) -> None:
     plain = desk.agent("book:hotel", "book:taxi", checkpointer=InMemorySaver(), interrupt_before=["tools"])
-    agent, raised = sagas.wrap(plain, rollback=rollback), False
+    agent = sagas.wrap(plain, rollback=rollback)
+    raised = False
     agent.invoke(GO, THREAD)
     taxi = agent.invoke(None, THREAD)["messages"][-1].tool_calls[0]
 
