@@ -13,7 +13,7 @@ from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import Client, WorkflowFailureError
 from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
 
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
@@ -272,7 +272,11 @@ async def read_end(saga_id: str) -> LineEnd:
     """Return the outcome of a line that an earlier swarm run started. Raises a retryable error while its saga runs."""
     end = await end_if_closed(activity.client(), saga_id)
     if end is None:
-        raise ApplicationError(f"{saga_id} is still running", next_retry_delay=timedelta(milliseconds=500))
+        raise ApplicationError(
+            f"{saga_id} is still running",
+            next_retry_delay=timedelta(milliseconds=500),
+            category=ApplicationErrorCategory.BENIGN,
+        )
     return end
 
 

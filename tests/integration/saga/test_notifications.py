@@ -31,11 +31,12 @@ async def wire_money(_call: StepContext, args: Frozen) -> Frozen:
 
 async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
     with webhook() as hook:
-        plugin = CountermandPlugin(Toolset(wire_money), notify=[hook.url])
+        plugin = CountermandPlugin(Toolset(wire_money), notify=[hook.url], site="https://shop.example/")
         async with servers.temporal_skipping(plugin) as server, build_worker(server.client, task_queue="bank"):
             env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
             saga = await env.start_plan(PlannedStep(tool="wire_money"))
             await until(lambda: hook.has(f"Request {saga.id}:1 expires"))
+            assert await hook.has("https://shop.example/approvals")
             await env.client.start_workflow(RetryActivity.run, APPENDING, id=env.new_id(), task_queue="bank")
             await server.sleep(timedelta(minutes=2))
             await until(lambda: hook.has("The audit log can't be written"))
