@@ -104,7 +104,7 @@ async def revoke(
     Example: countermand saga revoke --batch relabel-7 --dry-run
     """
     who = checked_id("--by", by or getpass.getuser())
-    chosen = {**filters.given, **({"last": True} if last else {}), **({"after": after} if after else {})}
+    chosen = _chosen_by(filters, last=last, after=after)
     if bool(job) == bool(chosen or saga_id) or (stop and not job):
         raise CommandError("name a saga, choose sagas with filters such as --batch, or pass only --job", USAGE)
     if saga_id and not (chosen or dry_run or csv):
@@ -113,7 +113,7 @@ async def revoke(
         check_output_folder(csv, "--csv")
     if not (dry_run or yes or job or sys.stdin.isatty()):
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
-    selection = None if job else _selection({**chosen, **({"id": saga_id} if saga_id else {})})
+    selection = None if job else _selection(chosen if saga_id is None else {**chosen, "id": saga_id})
     serve_local_undos()
     async with temporal_client() as client:
         job_id = await start_preview(client, selection, actor=f"operator:{who}") if selection else job or ""
@@ -122,12 +122,7 @@ async def revoke(
         found = await _with_progress(lambda progress: follow(client, job_id, progress, as_long_as={Phase.PREVIEWING}))
         if not json_output:
             await show_revocation(client, found, stdout())
-        can_go_on = found.to_undo and found.phase in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}
-        if (
-            can_go_on
-            and not (dry_run or stop)
-            and (yes or found.phase is Phase.REVOKING or (sys.stdin.isatty() and ask_to_undo(found)))
-        ):
+        if not (dry_run or stop) and _is_confirmed(found, yes=yes):
             found = await run_job(client, job_id, actor=f"operator:{who}", reason=reason)
             if not json_output:
                 await show_revocation(client, found, stdout())
@@ -135,6 +130,24 @@ async def revoke(
     if found.phase in {Phase.PREVIEWED, Phase.STOPPED} and found.to_undo:
         stderr().print(f"To undo them: countermand saga revoke --job {job_id}", soft_wrap=True)
     return _exit_code(found)
+
+
+def _chosen_by(filters: FilterOptions, *, last: bool, after: str | None) -> dict[str, object]:
+    chosen = filters.given
+    if last:
+        chosen["last"] = True
+    # An empty text, as from a variable that is not set, must be refused. Dropping it would choose more sagas.
+    if after is not None:
+        chosen["after"] = after
+    return chosen
+
+
+def _is_confirmed(found: JobStatus, *, yes: bool) -> bool:
+    """Whether to run a job, or to follow it if it runs. This may ask the user."""
+    if found.phase is Phase.REVOKING:
+        return True
+    can_begin = found.to_undo > 0 and found.phase in {Phase.PREVIEWED, Phase.STOPPED}
+    return can_begin and (yes or (sys.stdin.isatty() and ask_to_undo(found)))
 
 
 def _exit_code(found: JobStatus) -> int:
