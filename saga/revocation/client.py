@@ -74,10 +74,11 @@ def in_a_sentence(status: JobStatus) -> str:
     parts = [f"{counted(totals.sagas[each], 'saga')} {words[each]}" for each in words if each in totals.sagas]
     if irreversible := totals.steps.get(Prospect.IRREVERSIBLE):
         parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
-    money = (
-        f" Money {'to return' if is_preview else 'returned'}: {', '.join(totals.amounts)}." if totals.amounts else ""
-    )
-    return f"{'; '.join(parts) or 'No saga so far'}.{money}"
+    sentence = f"{'; '.join(parts) or 'No saga so far'}."
+    if not totals.amounts:
+        return sentence
+    label = "Money to return" if is_preview else "Money returned"
+    return f"{sentence} {label}: {', '.join(totals.amounts)}."
 
 
 async def start_preview(client: Client, selection: Selection, *, actor: str) -> str:

@@ -113,7 +113,7 @@ async def revoke(
         check_output_folder(csv, "--csv")
     if not (dry_run or yes or job or sys.stdin.isatty()):
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
-    selection = None if job else _selection(chosen if saga_id is None else {**chosen, "id": saga_id})
+    selection = None if job else _selection(chosen, saga_id)
     serve_local_undos()
     async with temporal_client() as client:
         job_id = await start_preview(client, selection, actor=f"operator:{who}") if selection else job or ""
@@ -157,7 +157,9 @@ def _exit_code(found: JobStatus) -> int:
     return COMMITTED if totals.sagas.keys() <= FINE else NEEDS_ATTENTION
 
 
-def _selection(given: dict[str, object]) -> Selection:
+def _selection(given: dict[str, object], saga_id: str | None) -> Selection:
+    if saga_id is not None:
+        given = {**given, "id": saga_id}
     try:
         return Selection.model_validate(given)
     except ValidationError as error:
