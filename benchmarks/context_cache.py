@@ -134,7 +134,7 @@ async def measure_redis(connection: Connection, kib: int, concurrency: int, coun
     context = conversation(kib)
     ref = context.ref
     stored = await cache.put(ref, context)
-    key = f"cm:{{default/{ref.session}}}:ctx:2"
+    key = f"cm:{{default/{ref.session}}}:ctx"
 
     async def put() -> bool:
         # A new value each time, as in a turn, so that serialization and digest are measured too.

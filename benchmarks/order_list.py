@@ -18,7 +18,7 @@ from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
-from countermand.saga.audit.database import LogTables, open_database, writing
+from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
@@ -28,6 +28,7 @@ from countermand.saga.records.lines import Search
 from countermand.saga.records.listing import search_sagas
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
+from countermand.saga.storage.database import open_database, writing
 from countermand.testing.servers import temporal_local
 
 SMALL, ROUNDS, REPEATS = 1_000, 5, 10
@@ -65,7 +66,7 @@ def order(number: int, total: int) -> ClosedSaga:
 
 async def client_with(total: int, temporal: Client, file: Path) -> Client:
     """A client whose record has this many sagas, written as workers write them."""
-    engine = open_database(file, LogTables, create=True)
+    engine = open_database(file, LOG_SCHEMA, create=True)
     client = Client(
         temporal.service_client,
         data_converter=data_converter(AesGcm([os.urandom(32)])),

@@ -176,7 +176,10 @@ async def application(folder: Path, *tools: SagaTool) -> AsyncGenerator[tuple[Co
     async with temporal_local() as client:
         create_development_key(folder)
         settings = Settings(
-            temporal_host=client.service_client.config.target_host, namespace=client.namespace, state_folder=folder
+            temporal_host=client.service_client.config.target_host,
+            namespace=client.namespace,
+            state_folder=folder,
+            accept_plain_payloads=True,
         )
         async with Countermand(*tools, settings=settings) as sagas:
             yield sagas, settings

@@ -6,7 +6,6 @@ LangGraph's savers for these databases would each add dependencies, and they lea
 """
 
 import asyncio
-import json
 import threading
 from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -32,8 +31,10 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
 
-from countermand.cache.values import Cipher, Encoding, Undecodable
-from countermand.saga.audit.database import open_database, truncate_journal, writing
+from countermand.cache.serializer import DataSerializer
+from countermand.saga.storage.database import open_database, reading, truncate_journal, writing
+from countermand.saga.storage.envelope import Cipher, Envelope, Place
+from countermand.saga.storage.schema import Schema
 
 _MAX_BYTES = 2**29
 """The maximum size of one checkpoint or write. Both databases hold values of up to 1 GB."""
@@ -71,6 +72,12 @@ class _WriteRow(_Tables):
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
 
+CHECKPOINT_SCHEMA = Schema("checkpoints", _Tables.metadata, version=1)
+
+SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
+"""The columns whose values are envelopes."""
+
+
 class BlockingSaver(BaseCheckpointSaver[Any]):
     """A checkpointer whose async methods run its sync ones in a thread."""
 
@@ -106,17 +113,18 @@ class SqlSaver(BlockingSaver):
     """Keeps checkpoints in SQLite or PostgreSQL, compressed and encrypted.
 
     Args:
-        database: A file or an SQLAlchemy URL. Missing tables are created.
-        cipher: None stores plain text.
+        database: A file or an SQLAlchemy URL. Its tables are created or migrated.
+        cipher: None stores values that anyone can read and forge.
+        accept_plain: Despite a cipher, also read the checkpoints from before it was set.
 
     Raises:
         AuditError: The database can't be opened.
     """
 
-    def __init__(self, database: str | Path, cipher: Cipher | None) -> None:
-        super().__init__()
-        self._engine = open_database(database, _Tables, create=True)
-        self._encoding = Encoding(max_bytes=_MAX_BYTES, compress_above=1024, cipher=cipher)
+    def __init__(self, database: str | Path, cipher: Cipher | None, *, accept_plain: bool = False) -> None:
+        super().__init__(serde=DataSerializer())
+        self._engine = open_database(database, CHECKPOINT_SCHEMA, create=True)
+        self._envelope = Envelope(cipher, accept_plain, max_bytes=_MAX_BYTES, compress_above=1024)
         is_sqlite = self._engine.dialect.name == "sqlite"
         insert: Any = sqlite.insert if is_sqlite else postgresql.insert
         # Building a statement takes as long as running it.
@@ -151,7 +159,7 @@ class SqlSaver(BlockingSaver):
             query = query if given.get(name) is None else query.where(column == str(given[name]))
         if before and (newer := get_checkpoint_id(before)):
             query = query.where(row.checkpoint < newer)
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             keys = connection.execute(query.limit(None if filter else limit)).all()
         # Metadata is encrypted, so only this process can filter by it.
         found = (saved for key in keys if (saved := self._read(*key)) and _matches(saved.metadata, filter or {}))
@@ -166,7 +174,8 @@ class SqlSaver(BlockingSaver):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         key = _key_of(config) | {"checkpoint": checkpoint["id"]}
-        body = self._seal(key, [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)])
+        saved = [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)]
+        body = self._seal(saved, _place_of("checkpoint", key))
         self._store(_CheckpointRow, [key | {"written": datetime.now(UTC).timestamp(), "body": body}], replace=True)
         return _config_of(**key)
 
@@ -175,11 +184,10 @@ class SqlSaver(BlockingSaver):
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         key = _key_of(config)
-        rows = [
-            key | {"task": task_id, "path": task_path, "body": self._seal(key, [*write])}
-            | {"place": WRITES_IDX_MAP.get(write[0], place)}
-            for place, write in enumerate(writes)
-        ]  # fmt: skip
+        rows: list[dict[str, Any]] = []
+        for number, (channel, value) in enumerate(writes):
+            row = key | {"task": task_id, "place": WRITES_IDX_MAP.get(channel, number), "path": task_path}
+            rows.append(row | {"body": self._seal([channel, value], _place_of("task's write", row))})
         # As in LangGraph's savers, a task's first result stands, and only its errors and interrupts are replaced.
         self._store(_WriteRow, rows, replace=all(channel in WRITES_IDX_MAP for channel, _ in writes))
 
@@ -205,20 +213,25 @@ class SqlSaver(BlockingSaver):
         """Erase threads with no checkpoint since ``since``. Only whole threads: a checkpoint may need its ancestors."""
         row = _CheckpointRow
         idle = select(row.thread).group_by(row.thread).having(func.max(row.written) < since.timestamp())
-        with self._engine.connect() as connection:
+        with reading(self._engine) as connection:
             threads = connection.scalars(idle).all()
         self.delete_threads(threads)
 
     def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
         key = {"thread": thread, "namespace": namespace, "checkpoint": checkpoint}
         order = (_WriteRow.path, _WriteRow.task, _WriteRow.place)
-        with self._engine.connect() as connection:
+        of_writes = select(_WriteRow.task, _WriteRow.place, _WriteRow.path, _WriteRow.body)
+        with reading(self._engine) as connection:
             body = connection.scalar(select(_CheckpointRow.body).filter_by(**key))
-            rows = connection.execute(select(_WriteRow.task, _WriteRow.body).filter_by(**key).order_by(*order)).all()
+            rows = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
         if body is None:
             return None
-        state, metadata, parent = self._open(key, body)
-        writes = [(task, *self._open(key, write)) for task, write in rows]
+        state, metadata, parent = self._open(body, _place_of("checkpoint", key))
+        writes: list[tuple[str, str, Any]] = []
+        for task, place, path, write in rows:
+            row = key | {"task": task, "place": place, "path": path}
+            channel, value = self._open(write, _place_of("task's write", row))
+            writes.append((task, channel, value))
         return CheckpointTuple(
             _config_of(**key), state, metadata, parent and _config_of(thread, namespace, parent), writes
         )
@@ -235,26 +248,25 @@ class SqlSaver(BlockingSaver):
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
             yield connection
 
-    def _seal(self, key: Mapping[str, str], value: object) -> bytes:
-        """Serialise and encrypt a value together with its row's key, so that a row moved elsewhere is detected."""
+    def _seal(self, value: object, place: Place) -> bytes:
         kind, data = self.serde.dumps_typed(value)
-        return self._encoding.encode(json.dumps([kind, key]).encode() + b"\n" + data)
+        return self._envelope.seal(kind.encode() + b"\n" + data, place)
 
-    def _open(self, key: Mapping[str, str], body: bytes) -> Any:  # noqa: ANN401 - whatever a graph has stored
-        header, _, data = self._encoding.decode(body).partition(b"\n")
-        kind, sealed_for = json.loads(header)
-        if sealed_for != key:
-            raise Undecodable(
-                f"a checkpoint of thread {key['thread']!r} was copied from another place: it was saved under a "
-                "different key, so it is not used"
-            )
-        return self.serde.loads_typed((kind, data))
+    def _open(self, body: bytes, place: Place) -> Any:  # noqa: ANN401 - whatever a graph has stored
+        kind, _, data = self._envelope.open(body, place).partition(b"\n")
+        return self.serde.loads_typed((kind.decode(), data))
+
+
+def _place_of(kind: str, columns: Mapping[str, str | int]) -> Place:
+    """The place of a row's body. It needs no tenant, since a thread's id is that of a workflow, and so unique."""
+    return Place("", kind, tuple(columns[name] for name in sorted(columns)))
 
 
 def _insert(insert: sqlite.Insert | postgresql.Insert, *, replace: bool) -> Insert:
     if not replace:
         return insert.on_conflict_do_nothing()
-    return insert.on_conflict_do_update(index_elements=[*insert.table.primary_key], set_={"body": insert.excluded.body})
+    others = {column.name: insert.excluded[column.name] for column in insert.table.columns if not column.primary_key}
+    return insert.on_conflict_do_update(index_elements=[*insert.table.primary_key], set_=others)
 
 
 def _matches(metadata: Mapping[str, object], wanted: Mapping[str, object]) -> bool:

@@ -20,8 +20,8 @@ from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from countermand.cache.values import Cipher
 from countermand.saga.model.types import Frozen
+from countermand.saga.storage.envelope import Cipher
 
 ResultT = TypeVar("ResultT")
 

@@ -11,17 +11,8 @@ from cachetools import LRUCache
 from pydantic import ValidationError
 
 from countermand.cache.connection import Connection, RedisUnavailable
-from countermand.cache.values import (
-    NAME,
-    CacheCounters,
-    Context,
-    ContextRef,
-    Encoding,
-    Facts,
-    Snapshot,
-    Undecodable,
-    Versioned,
-)
+from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts, Snapshot, Versioned
+from countermand.saga.storage.envelope import Envelope, Place, Undecodable
 
 FACTS_TTL = 60.0
 """Seconds that facts are cached, read or not: the longest that an update made while Redis was down can go unseen."""
@@ -34,9 +25,7 @@ CounterName = Literal[
 ]  # fmt: skip
 """The fields of ``CacheCounters``."""
 
-# A stored value is "<version>\n", then the encoded SHA-256 and canonical JSON. Only the version is in plain text, for
-# the Lua script; a cipher encrypts the digest too.
-_DIGEST_BYTES = 32
+# A stored value is "<version>\n" for the Lua script, and then the canonical JSON in an envelope.
 _HEADER_BYTES = 17
 """The longest header: 2^53 has 16 digits."""
 
@@ -65,7 +54,7 @@ class ContextCache:
         tenant: The tenant, part of every key and value.
         ttl: Seconds until an unread context expires; reading it restarts the timer.
         near_bytes: Size of the in-process cache.
-        encoding: Compression, encryption and size limit. None encrypts with the connection's cipher, if any.
+        envelope: Compression, encryption and size limit. None encrypts with the connection's cipher, if any.
     """
 
     def __init__(
@@ -75,14 +64,14 @@ class ContextCache:
         tenant: str = "default",
         ttl: float = 3600,
         near_bytes: int = 64 * 2**20,
-        encoding: Encoding | None = None,
+        envelope: Envelope | None = None,
     ) -> None:
         self.tenant = NAME.validate_python(tenant)
         # Canonical JSON by digest: callers can't modify bytes.
         self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
         self._counts = Counter[CounterName]()
-        encoding = encoding or Encoding(cipher=connection.cipher)
-        store = partial(VersionedStore, connection, tenant=tenant, encoding=encoding, counts=self._counts)
+        envelope = envelope or Envelope(cipher=connection.cipher)
+        store = partial(VersionedStore, connection, tenant=tenant, envelope=envelope, counts=self._counts)
         self._contexts: VersionedStore[Context] = store(Context, "ctx", ttl=ttl, refresh_ttl=True)
         self._snapshots: VersionedStore[Snapshot] = store(Snapshot, "checkpoint", ttl=ttl, refresh_ttl=True)
         self._facts: VersionedStore[Facts] = store(Facts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
@@ -201,7 +190,7 @@ class VersionedStore(Generic[ValueT]):
         tenant: The tenant, part of every key and value.
         ttl: Seconds until a value expires.
         refresh_ttl: Whether reading restarts the ``ttl``.
-        encoding: Compression, encryption and size limit.
+        envelope: Compression, encryption and size limit.
         counts: The counters to update.
     """
 
@@ -211,19 +200,19 @@ class VersionedStore(Generic[ValueT]):
     tenant: str
     ttl: float
     refresh_ttl: bool
-    encoding: Encoding
+    envelope: Envelope
     counts: Counter[CounterName]
 
     def fits(self, value: ValueT) -> bool:
         """Return True if a value is within the size limit; otherwise increment the ``too_large`` counter."""
-        small_enough = _DIGEST_BYTES + len(value.canonical) <= self.encoding.max_bytes
+        small_enough = len(value.canonical) <= self.envelope.max_bytes
         self.counts["too_large"] += not small_enough
         return small_enough
 
     async def write(self, value: ValueT) -> bool:
         """Store a value unless Redis has a newer version. Returns whether it was stored."""
-        plain = bytes.fromhex(value.digest) + value.canonical
-        arguments = [value.version, self.encoding.encode(plain), int(self.ttl * 1000)]
+        sealed = self.envelope.seal(value.canonical, self._place(value.session, value.version))
+        arguments = [value.version, sealed, int(self.ttl * 1000)]
         try:
             stored = await self.connection.script(_WRITE, self._key(value.session), arguments)
         except RedisUnavailable as error:
@@ -235,7 +224,7 @@ class VersionedStore(Generic[ValueT]):
 
     async def read(self, session: str) -> ValueT | None:
         """The value in Redis, or None, which counts as a miss. The caller counts the hit."""
-        arguments = [self.encoding.max_stored_bytes, int(self.ttl * 1000) if self.refresh_ttl else 0]
+        arguments = [self.envelope.max_stored_bytes, int(self.ttl * 1000) if self.refresh_ttl else 0]
         try:
             reply = await self.connection.script(_READ, self._key(session), arguments)
         except RedisUnavailable as error:
@@ -260,17 +249,14 @@ class VersionedStore(Generic[ValueT]):
         version, newline, body = value.partition(b"\n")
         if not newline or len(version) >= _HEADER_BYTES or not version.isdigit():
             raise Undecodable("no version")
-        plain = self.encoding.decode(body)
-        read = self.model.from_canonical(plain[_DIGEST_BYTES:])
-        if read.digest != plain[:_DIGEST_BYTES].hex():
-            raise Undecodable("wrong digest")
-        if (read.tenant, read.session, read.version) != (self.tenant, session, int(version)):
-            raise Undecodable("another session's value")
-        return read
+        return self.model.from_canonical(self.envelope.open(body, self._place(session, int(version))))
 
     async def remove(self, session: str) -> None:
         """Delete a value. Raises ``RedisUnavailable``."""
         await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
 
+    def _place(self, session: str, version: int) -> Place:
+        return Place(self.tenant, self.kind, (session, version))
+
     def _key(self, session: str) -> str:
-        return f"cm:{{{self.tenant}/{session}}}:{self.kind}:2"
+        return f"cm:{{{self.tenant}/{session}}}:{self.kind}"

@@ -9,8 +9,9 @@ from typing import Self, cast
 from pydantic import ValidationError
 
 from countermand.cache.connection import Connection, RedisUnavailable
-from countermand.cache.values import NAME, Encoding, FeedEvent, FeedLost, Name, Undecodable
+from countermand.cache.values import NAME, FeedEvent, FeedLost, Name
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.storage.envelope import Envelope, Place, Undecodable
 
 BEGINNING = "0"
 """The event id to read from the oldest event on."""
@@ -47,7 +48,7 @@ class Feed:
         tenant: The tenant, part of every key.
         ttl: Seconds until a feed expires after its last event.
         max_events: Approximate length of a feed (Redis trims in whole nodes).
-        encoding: Compression, encryption and size limit of one event. None encrypts with the connection's cipher,
+        envelope: Compression, encryption and size limit of one event. None encrypts with the connection's cipher,
             if any.
     """
 
@@ -58,13 +59,13 @@ class Feed:
         tenant: str = "default",
         ttl: float = 3600,
         max_events: int = 10_000,
-        encoding: Encoding | None = None,
+        envelope: Envelope | None = None,
     ) -> None:
         self.tenant = NAME.validate_python(tenant)
         self._connection = connection
         self._ttl_ms = int(ttl * 1000)
         self._max_events = max_events
-        self._encoding = encoding or Encoding(max_bytes=256 * 2**10, cipher=connection.cipher)
+        self._envelope = envelope or Envelope(max_bytes=256 * 2**10, cipher=connection.cipher)
 
     def for_tenant(self, tenant: str) -> Self:
         """The feeds of another tenant, with the same connection."""
@@ -79,9 +80,9 @@ class Feed:
     async def append(self, session: str, kind: str, data: JsonObject) -> str | None:
         """Append an event. Returns its id, or None if Redis did not store it or it is too large."""
         plain = _Payload(kind=kind, data=data).model_dump_json().encode()
-        if len(plain) > self._encoding.max_bytes:
+        if len(plain) > self._envelope.max_bytes:
             return None
-        arguments = [self._max_events, self._encoding.encode(plain), self._ttl_ms]
+        arguments = [self._max_events, self._envelope.seal(plain, self._place(session)), self._ttl_ms]
         try:
             reply = await self._connection.script(_APPEND, self._key(session), arguments)
         except RedisUnavailable:
@@ -99,7 +100,7 @@ class Feed:
             reply = await self._connection.run(partial(self._xread, session, after, count=count))
         except RedisUnavailable:
             return FeedLost(after=after)
-        return tuple(event for _, event in self._entries(reply) if event)
+        return tuple(event for _, event in self._entries(session, reply) if event)
 
     async def tail(self, session: str, after: str = BEGINNING) -> AsyncGenerator[FeedEvent | FeedLost]:
         """Follow the events after an id. Ends only if Redis becomes unavailable, with a ``FeedLost`` as the last item.
@@ -116,7 +117,7 @@ class Feed:
             except RedisUnavailable:
                 yield FeedLost(after=position)
                 return
-            for id_, event in self._entries(reply):
+            for id_, event in self._entries(session, reply):
                 position = id_
                 if event:
                     yield event
@@ -125,19 +126,23 @@ class Feed:
         command = self._connection.redis.xread({self._key(session): after}, count=count, block=block)
         return cast("Awaitable[_Reply]", command)
 
-    def _entries(self, reply: _Reply) -> list[tuple[str, FeedEvent | None]]:
+    def _entries(self, session: str, reply: _Reply) -> list[tuple[str, FeedEvent | None]]:
         """The entries with their ids. An undecodable entry is None, so that readers can skip it."""
-        return [(id_.decode(), self._decode(id_.decode(), fields)) for _, entries in reply for id_, fields in entries]
+        stored = [(id_.decode(), fields.get(_FIELD)) for _, entries in reply for id_, fields in entries]
+        return [(id_, self._decode(session, id_, sealed)) for id_, sealed in stored]
 
-    def _decode(self, id_: str, fields: dict[bytes, bytes]) -> FeedEvent | None:
+    def _decode(self, session: str, id_: str, sealed: bytes | None) -> FeedEvent | None:
         try:
-            payload = _Payload.model_validate_json(self._encoding.decode(fields.get(_FIELD, b"")))
+            payload = _Payload.model_validate_json(self._envelope.open(sealed, self._place(session)))
         except (Undecodable, ValidationError):
             return None
         return FeedEvent(id=id_, kind=payload.kind, data=payload.data)
 
+    def _place(self, session: str) -> Place:
+        return Place(self.tenant, "feed event", session)
+
     def _key(self, session: str) -> str:
-        return f"cm:{{{self.tenant}/{session}}}:feed:1"
+        return f"cm:{{{self.tenant}/{session}}}:feed"
 
 
 def _require_id(after: str) -> None:

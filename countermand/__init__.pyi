@@ -9,6 +9,7 @@ from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.model.errors import CountermandError as CountermandError
 from countermand.saga.model.errors import IdempotencyError as IdempotencyError
+from countermand.saga.model.errors import IncompatibleRelease as IncompatibleRelease
 from countermand.saga.model.errors import Overloaded as Overloaded
 from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack

@@ -319,7 +319,7 @@ class Settings(BaseSettings):
     )
     accept_plain_payloads: bool = Field(
         default=False,
-        description="Read unencrypted payloads despite a payload key, while those from before the key are needed.",
+        description="Run without a payload key; or with one, also read what was stored before it was set.",
     )
     state_folder: Annotated[Path, AfterValidator(_absolute)] = Field(
         default_factory=_state_folder, description="Folder for the embedded servers' data and logs."

@@ -3,25 +3,34 @@
 A step writes its claim to the record's database before it makes its call, so no effect is without one, however its
 saga ends. The claim only points to the step. Its outcome is read from the saga's record, or from its workflows as long
 as the record is behind them.
+
+Temporal keeps a copy of each claim, for as long as it keeps histories. Say the database is set back to a backup from
+before a refund. The copy still points to the refund's step, so a second refund of that order gets the first result.
 """
 
 import asyncio
+from collections.abc import Collection
+from typing import Any
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.common import WorkflowIDConflictPolicy
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE, StoredData, if_found, read_start_input
 from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepKey
-from countermand.saga.model.locks import FIND_ACTION, Action, Earlier
+from countermand.saga.model.locks import ACTION, FIND_ACTION, Action, Earlier
 from countermand.saga.model.reports import LASTING, Compensation, SagaReport, StepReport
 from countermand.saga.model.types import Outcome
 from countermand.saga.records.store import Records
 from countermand.saga.recovery.sagas import read_report, read_residuals, workflows_of
+
+_COPY = "claim/"
+"""The prefix of the id of the workflow that keeps the copy of a claim."""
 
 _PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
 """Seconds between checks of a saga that has released the lock, and is about to close."""
@@ -39,20 +48,50 @@ async def find_action(action: Action) -> Earlier:
     # Each application has its own actions. Not in the workflow: a replay does not know its queue.
     application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
     scope = [client.namespace, application, action.tenant, action.tool, action.values]
-    name, pauses = f"once:{action.tool[:64]}:{digest([*scope])[-32:]}", [*_PAUSES]
+    name = f"{ACTION}{action.tool[:64]}:{digest([*scope])[-32:]}"
+    pauses = [*_PAUSES]
     async with heartbeats():
         while True:
-            last = await records.claimant(name)
-            if last is None or last == action.claim:
-                earlier = Earlier(name=name, state="free")
-            else:
-                earlier = await _left_by(client, records, last, name)
+            stored = await records.claimant(client, name)
+            copied = await _read_copy(client, name)
+            earlier = await _state_of(client, records, name, {stored, copied} - {action.claim})
             if action.claim is None:
                 return earlier
             if earlier.state == "undecided" and pauses:
                 await asyncio.sleep(pauses.pop(0))
-            elif earlier.state != "free" or await records.claim(name, action.claim, replacing=last):
+            elif earlier.state != "free":
                 return earlier
+            elif await records.claim(client, name, action.claim, replacing=stored):
+                await _write_copy(client, name, action.claim)
+                return earlier
+
+
+async def _state_of(client: Client, records: Records, name: str, claimants: Collection[StepKey | None]) -> Earlier:
+    """Return the state of an action. The two stores may name different claimants, and it is free only after both."""
+    for claimant in sorted(filter(None, claimants)):
+        earlier = await _left_by(client, records, claimant, name)
+        if earlier.state != "free":
+            return earlier
+    return Earlier(name=name, state="free")
+
+
+async def _read_copy(client: Client, name: str) -> StepKey | None:
+    """The claimant in Temporal's copy. A copy expires before its saga's history, unless that history was erased."""
+    copy = await if_found(read_start_input(client, _COPY + name, list[Any]))
+    if copy is None:
+        return None
+    claimant = StepKey(*copy)
+    return claimant if await read_execution(client, claimant.saga_id) else None
+
+
+async def _write_copy(client: Client, name: str, claimant: StepKey) -> None:
+    await client.start_workflow(
+        StoredData.run,
+        [*claimant],
+        id=_COPY + name,
+        task_queue=activity.info().task_queue,
+        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
+    )
 
 
 async def _left_by(client: Client, records: Records, key: StepKey, name: str) -> Earlier:

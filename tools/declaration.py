@@ -59,6 +59,7 @@ def with_options(
         undoes_by_key=guarantees.idempotent,
         locks=_lock_templates(tool, options.get("locks", ())),
         once_per=_once_per(tool, options["once_per"]) if "once_per" in options else (),
+        formerly=_former_names(tool, options.get("formerly", ())),
         guarantees=guarantees,
         execution=options.get("execution", Execution()),
         monitoring=options.get("monitoring", Monitoring()),
@@ -100,6 +101,13 @@ def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...
         if problem := _lock_problem(template, schema):
             raise ToolDeclarationError(f"{name}: {problem}")
     return templates
+
+
+def _former_names(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
+    names = (given,) if isinstance(given, str) else tuple(given)
+    if tool.name in names or not all(type(name) is str and name for name in names):
+        raise ToolDeclarationError(f"tool {tool.name!r}: formerly is {given!r}: pass the other names that it has had")
+    return names
 
 
 def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:

@@ -177,8 +177,7 @@ class ToolActivities:
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
         """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
-        name = activity.info().activity_type
-        tool = self._tool_of_activity(given)
+        name, tool = self._resolve(given)
         served = activities_of([tool] if tool else [], attempts=self._attempts)
         if name not in served:
             raise ApplicationError(
@@ -200,16 +199,21 @@ class ToolActivities:
         """The tool with which this process can undo a saga's steps of this name: at best the one that it has called."""
         return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.known.find(name)
 
-    def _tool_of_activity(self, given: Sequence[RawValue]) -> AnyTool | None:
-        info = activity.info()
-        workflow_id = info.workflow_id or ""
-        # One undo may serve several tools, so its input names the tool.
+    def _resolve(self, given: Sequence[RawValue]) -> tuple[str, AnyTool | None]:
+        """The name under which this process serves the running activity, and the tool that it belongs to."""
+        name = activity.info().activity_type
+        workflow_id = activity.info().workflow_id or ""
         fields: JsonObject = activity.payload_converter().from_payload(given[0].payload)
         if "tool" in fields:
-            return self.tool_for(workflow_id, str(fields["tool"]))
+            # One undo may serve several tools, so its input names the tool.
+            tool = self.tool_for(workflow_id, str(fields["tool"]))
+            if tool and tool.undo_name and _is_undo():
+                # The saga knows the undo by the name that it had at the call, and a release may have renamed it.
+                name = tool.undo_name
+            return name, tool
         # The type of any other activity is its tool's name, perhaps with a suffix such as ``.probe``.
-        without_suffix = info.activity_type.rpartition(".")[0]
-        return self.tool_for(workflow_id, info.activity_type) or self.tool_for(workflow_id, without_suffix)
+        without_suffix = name.rpartition(".")[0]
+        return name, self.tool_for(workflow_id, name) or self.tool_for(workflow_id, without_suffix)
 
 
 class KeepEvidence(Interceptor):
@@ -246,6 +250,11 @@ class _KeepingEvidence(ActivityInboundInterceptor):
 def _is_call() -> bool:
     step = STEP_ID.match(activity.info().activity_id)
     return step is not None and not step["undo"]
+
+
+def _is_undo() -> bool:
+    step = STEP_ID.match(activity.info().activity_id)
+    return step is not None and bool(step["undo"])
 
 
 def _step_in(given: Sequence[RawValue]) -> StepInput:

@@ -31,6 +31,7 @@ class Entry(BaseModel):
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
         queued: It waits in the outbox for the commit.
+        shared: Every process of its release has its tool. One that lacks the tool can't continue its run.
         locks: It takes a lock, or may.
         done: It has a result, or may have its effect at any time.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
@@ -57,6 +58,7 @@ class Entry(BaseModel):
     interrupts: int = 0
     pivots: bool = False
     queued: bool = False
+    shared: bool = False
     locks: bool = False
     done: bool = False
     has_result: bool = False

@@ -31,6 +31,10 @@ class GraphTools:
                 own |= node.bound.tools_by_name
         self._own = own
 
+    def is_own(self, name: str) -> bool:
+        """Whether a name is that of a tool in one of the graph's own tool nodes."""
+        return name in self._own
+
     def is_known(self, name: str) -> bool:
         """Whether a name is that of a tool. A structured response, or a tool of the client's, is none."""
         return name in self._own or namesakes.count(name) > 0

@@ -55,6 +55,7 @@ class KnownTools:
         self._replaceable: set[str] = set()
         self._search: _Search | None = None
         self._checked: dict[str, AnyTool] = {}
+        self._shared: dict[str, bool] = {}
         self._warned: set[str] = set()
 
     def add(self, tools: Toolset) -> None:
@@ -78,7 +79,18 @@ class KnownTools:
         self._replaceable = set(self.added)
 
     def find(self, name: str) -> AnyTool | None:
-        """Return the application's tool with this name; None if it has none, or several."""
+        """Return the application's tool with this name or former name; None if it has none, or several."""
+        current = namesakes.current_name(name)
+        tool = self._find_current(current)
+        return tool.under_former_name(name) if tool and current != name else tool
+
+    def is_shared(self, name: str) -> bool:
+        """Whether every process of this release has a tool of this name, unlike one that is made for a request."""
+        if name not in self._shared:
+            self._shared[name] = self.find(name) is not None
+        return self._shared[name]
+
+    def _find_current(self, name: str) -> AnyTool | None:
         if tool := self._given.get(name) or self.added.get(name):
             return tool
         if not namesakes.count(name):

@@ -170,6 +170,7 @@ class StepCall:
         entry.excused = excused
         entry.queued = self._tool.outbox
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
+        entry.shared = transaction.is_shared(self._tool.name)
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(invocation.tool.definition.declared.alternatives)
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))

@@ -349,6 +349,10 @@ class Transaction:
             )
         self.engine.activities.known.warn_if_unknown(tool)
 
+    def is_shared(self, tool_name: str) -> bool:
+        """Whether every process of this release has a tool, unlike one that a node declares while it runs."""
+        return self.graph_tools.is_own(tool_name) or self.engine.activities.known.is_shared(tool_name)
+
     def _check_namesake(self, definition: Definition) -> None:
         """Refuse a second tool with the same name, unless it does not matter which of them the saga finds by that name.
 

@@ -17,9 +17,10 @@ from temporalio import activity
 
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.values import Context, ContextRef, Undecodable
+from countermand.cache.values import Context, ContextRef
 from countermand.saga.execution.activities import Phase, Watcher
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.storage.envelope import Undecodable
 
 STEP = "step"
 TEXT = "text"

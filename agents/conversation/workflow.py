@@ -69,6 +69,7 @@ class ChatSession:
         self._ended_turns = len(start.turn_ids) - len(start.queued)
         self._closed = start.closed
         self._cancelled = False
+        self._is_history_outdated = False
         self._child_started = False
         self._settled: list[SagaReport] = []
         self._facts = {fact.name: fact for fact in start.facts}
@@ -78,7 +79,7 @@ class ChatSession:
         """Serve turns until closed or cancelled."""
         try:
             until = self._ended_turns + start.turns_per_run
-            while self._ended_turns < until and not (self._cancelled or workflow.info().is_continue_as_new_suggested()):
+            while self._ended_turns < until and not (self._cancelled or self._needs_new_history()):
                 await workflow.wait_condition(self._can_proceed)
                 if self._settled:
                     await self._add_settlements()
@@ -96,6 +97,11 @@ class ChatSession:
             workflow.continue_as_new(self._next_input())
         await self._abandon_open_saga("the conversation was closed")
         return self.status()
+
+    @workflow.signal(name="countermand.renew_history")
+    def renew_history(self, _reason: str) -> None:
+        """Continue with a new history after the current turn, so that the session needs no old payload key."""
+        self._is_history_outdated = True
 
     @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
@@ -226,7 +232,10 @@ class ChatSession:
         return f"{self._id}/s{turn}" if self._start.graph.keep_open else turn_id_of(self._id, turn)
 
     def _can_proceed(self) -> bool:
-        return bool(self._queue or self._settled) or self._closed or workflow.info().is_continue_as_new_suggested()
+        return bool(self._queue or self._settled) or self._closed or self._needs_new_history()
+
+    def _needs_new_history(self) -> bool:
+        return self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
 
     async def _run_turn(self, message: Say) -> None:
         turn = self._ended_turns + 1

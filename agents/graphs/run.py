@@ -29,10 +29,11 @@ from countermand.agents.calls.langgraph_internals import (
     names_interrupts,
     without_stale_answers,
 )
+from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.positions import Level
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import KEEP_NODES, Check, Finished, Transaction, TransactionOptions, logger
+from countermand.agents.calls.transaction import Check, Finished, Served, Transaction, TransactionOptions, logger
 from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spent_on
 from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
@@ -40,6 +41,7 @@ from countermand.agents.graphs.endings import GraphRun
 from countermand.agents.graphs.kept_reads import KeptReads
 from countermand.agents.graphs.marks import Marks
 from countermand.agents.graphs.model_calls import model_handlers
+from countermand.agents.graphs.releases import check_release, follow_renames
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
     REMEMBERED,
@@ -54,7 +56,7 @@ from countermand.agents.graphs.threads import (
     settle,
 )
 from countermand.saga.driven.messages import Pause
-from countermand.saga.model.errors import CountermandError, PolicyRefused
+from countermand.saga.model.errors import CountermandError, IncompatibleRelease, PolicyRefused
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Limit, Policy
@@ -153,8 +155,8 @@ class Run:
     async def begin(self, caller: Caller) -> None:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
-        if self._served_thread and self.watcher.endings.continues:
-            await self._continue_served(self._served_thread, caller)
+        if transaction.served and self._served_thread and self.watcher.endings.continues:
+            await self._continue_served(transaction.served, self._served_thread, caller)
         if self._marks:
             await self._marks.run_begins(caller)
         origin = await thread.origin(caller) if thread else None
@@ -166,17 +168,28 @@ class Run:
             # A run in a repeated block settles nothing, and must not make the thread forget its sagas.
             self._stamp_checkpoints(origin.stamp)
 
-    async def _continue_served(self, thread: Thread, caller: Caller) -> None:
+    async def _continue_served(self, served: Served, thread: Thread, caller: Caller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
-        await self._check_nodes(thread, thread.config, caller)
+        transaction = self.transaction
+        try:
+            await check_release(thread, thread.config, transaction.memo, transaction.graph_tools, caller)
+        except IncompatibleRelease:
+            # Like a run that has lost its worker, this one leaves the saga to another.
+            served.is_lost = True
+            raise
+        follow_renames(transaction.memo)
         await self._load_ids(caller)
-        self.transaction.check_open()
+        transaction.check_open()
 
-    async def _check_nodes(self, thread: Thread, at: RunnableConfig, caller: Caller) -> None:
-        """Fail the transaction if the run would skip a node, as it does after a release that has renamed one."""
-        if missing := await thread.missing_nodes(thread.graph, at, caller):
-            why = f"the run has yet to continue at the node {missing[0]!r}, which the graph no longer has"
-            self.transaction.fail(CountermandError(f"{why}: {KEEP_NODES}"))
+    async def _check_release(self, thread: Thread, origin: Origin, caller: Caller) -> None:
+        """Raise ``IncompatibleRelease`` if this code can't resume the run. Its saga has not been taken over yet."""
+        transaction = self.transaction
+        memo = transaction.memo
+        if origin.stamp.saga != transaction.remote.id and self._may_meet_saga:
+            progress = await transaction.saga(origin.stamp.saga).progress()
+            if progress is not None and progress.ended is None:
+                memo = CallMemo.of(progress)
+        await check_release(thread, origin.config, memo, transaction.graph_tools, caller)
 
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
@@ -499,8 +512,9 @@ class Run:
                 await thread.drop_answer(caller)
         # An invalid answer raises before the saga is taken over, so that its question stays open.
         decisions = decisions_in(self.input, origin.interrupts) if isinstance(self.input, Command) else {}
+        await self._check_release(thread, origin, caller)
         stamp = await self._continue(origin, caller)
-        await self._check_nodes(thread, origin.config, caller)
+        follow_renames(self.transaction.memo)
         for entry in self.transaction.memo.entries:
             entry.take(decisions)
         if decisions:

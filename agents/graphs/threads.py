@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import takewhile
-from typing import Any, Self, cast
+from typing import Any, Literal, Self, cast
 
 from langchain_core.messages import RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -20,6 +20,7 @@ from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder, Pregel
 from langgraph.types import Interrupt, StateSnapshot
+from pydantic import ValidationError
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.langgraph_internals import (
@@ -86,6 +87,7 @@ class Stamp(Frozen):
     The saga has a workflow only if its run had a step.
 
     Attributes:
+        format: The version of these fields. The first is not written.
         unsettled: The sagas that are still being undone, or wait for a person.
         finishes: The saga that has stopped after its pivot, if the run takes it to the end.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
@@ -93,6 +95,7 @@ class Stamp(Frozen):
         resumed_by: The digests of the idempotency keys with which the thread was resumed.
     """
 
+    format: Literal[1] = 1
     saga: str
     run: str
     earlier: SessionState = SessionState()
@@ -114,7 +117,12 @@ def stamp_of(saved: CheckpointTuple) -> Stamp | None:
 @lru_cache(maxsize=64)
 def _parsed(stamp: str) -> Stamp:
     """All checkpoints of a run have the same stamp."""
-    return Stamp.model_validate_json(stamp)
+    try:
+        return Stamp.model_validate_json(stamp)
+    except ValidationError as error:
+        raise CountermandError(
+            "the thread's checkpoint is from a newer version of Countermand, or its metadata was changed: upgrade"
+        ) from error
 
 
 @dataclass(frozen=True)

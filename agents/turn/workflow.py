@@ -33,7 +33,8 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import if_found, initial_state
-from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
+from countermand.saga.model.ids import HELD
 from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
@@ -54,6 +55,10 @@ MAX_LOSSES = 10
 
 _LINE_LOST_AFTER = timedelta(seconds=15)
 """The heartbeat timeout of a batch's line. Nobody waits for one line, and all their heartbeats would slow Temporal."""
+
+_FIRST_HOLD = timedelta(seconds=1)
+_LONGEST_HOLD = timedelta(minutes=5)
+"""The shortest and the longest pause before a held turn asks the workers again."""
 
 _FIRST_PAUSE = timedelta(milliseconds=100)
 _LONGEST_RUN = timedelta(days=365)
@@ -155,6 +160,7 @@ class GraphTurn(ApplicationSaga):
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
+        self._held_since: datetime | None = None
         self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else _LINE_LOST_AFTER
 
     @workflow.run
@@ -205,12 +211,15 @@ class GraphTurn(ApplicationSaga):
             try:
                 self._output = output = await self._run_graph(run)
             except ActivityError as error:
+                if await self._held_for_release(error):
+                    continue
                 losses += 1
                 if losses == MAX_LOSSES or _is_final(error):
                     self._give_up(_why_not_run(error))
                     return
                 run = await self._after_loss(run, error, losses)
             else:
+                self._held_since = None
                 self._guard.seen = self._guard.seen.merged(output.seen)
                 if output.waits is None:
                     break
@@ -229,6 +238,24 @@ class GraphTurn(ApplicationSaga):
             self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
         if turn.relay is None:
             self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
+
+    async def _held_for_release(self, error: ActivityError) -> bool:
+        """If a worker's code can't continue the run, wait for another release, and return whether to try again.
+
+        The turn waits for as long as it would for an approval. Its memo tells ``doctor`` what is missing.
+        """
+        cause = error.cause
+        if not isinstance(cause, ApplicationError) or cause.type != IncompatibleRelease.__name__:
+            return False
+        self._held_since = self._held_since or workflow.now()
+        waited = workflow.now() - self._held_since
+        if waited >= self._start.policy.approval_within:
+            self._give_up(_why_not_run(error))
+            return False
+        workflow.upsert_memo({HELD: cause.message})
+        await wait_until(self._is_over, within=min(max(waited / 2, _FIRST_HOLD), _LONGEST_HOLD))
+        workflow.upsert_memo({HELD: ""})
+        return not self._is_over()
 
     async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
         if isinstance(error.cause, ApplicationError):

@@ -29,17 +29,20 @@ from temporalio.converter import (
 from typing_extensions import override
 
 from countermand._files import make_private_folder
-from countermand.cache.values import Cipher
 from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadConverter
 from countermand.saga.model.activity_inputs import REFUSED
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.sizes import truncated
+from countermand.saga.storage.envelope import Cipher
 
 _MESSAGE_BYTES, _STACK_BYTES = 4_000, 8_000
 _CAUSES_BYTES, _DETAILS_BYTES = 100_000, 1_000_000
 _READ = 100_000
 """The parts of a failure that are kept, and the characters searched for secrets. Temporal limits a payload to 2 MB."""
+
+_RETRIED_BYTES = 3_000
+"""Temporal replaces the last failure of a retried activity by "Failure exceeds size limit" if it has over 4 KB."""
 
 _DIGEST = "sha256"
 
@@ -115,6 +118,16 @@ class MaskingFailureConverter(DefaultFailureConverter):
             failure.ClearField("cause")
         if failure.application_failure_info.details.ByteSize() > _DETAILS_BYTES:
             failure.application_failure_info.ClearField("details")
+        if failure.HasField("application_failure_info") and not failure.application_failure_info.non_retryable:
+            _fit_for_retry(failure)
+
+
+def _fit_for_retry(failure: Failure) -> None:
+    """Shorten a failure to what Temporal keeps of an attempt that it retries. The worker's log has all of it."""
+    if failure.ByteSize() > _RETRIED_BYTES:
+        failure.stack_trace = ""
+    if failure.ByteSize() > _RETRIED_BYTES:
+        failure.ClearField("cause")
 
 
 class EncodingFailureConverter(MaskingFailureConverter):

@@ -21,8 +21,8 @@ from temporalio.converter import (
 )
 from typing_extensions import override
 
-from countermand.cache.values import Cipher
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.storage.envelope import Cipher, Envelope, NamesKeys
 
 KEY_VARIABLE = "COUNTERMAND_PAYLOAD_KEY"
 KEY_FILE = "payload.key"
@@ -82,7 +82,14 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     """
 
     def __init__(self, cipher: Cipher, *, accept_plain: bool = False, in_workflow: bool = False) -> None:
-        self._cipher, self._accept_plain, self._in_workflow = cipher, accept_plain, in_workflow
+        self._cipher = cipher
+        self._accept_plain = accept_plain
+        self._in_workflow = in_workflow
+
+    @property
+    def envelope(self) -> Envelope:
+        """The envelope with the same keys, for the records that a client with this codec reads and writes."""
+        return Envelope(self._cipher, self._accept_plain)
 
     @override
     def with_context(self, context: SerializationContext) -> Self:
@@ -92,7 +99,7 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     @override
     async def encode(self, payloads: Sequence[Payload]) -> list[Payload]:
         metadata = {"encoding": _ENCODING}
-        if isinstance(self._cipher, AesGcm):
+        if isinstance(self._cipher, NamesKeys):
             metadata[_KEY_ID] = self._cipher.key_ids[0].encode()
         return [
             Payload(metadata=metadata, data=self._cipher.encrypt(payload.SerializeToString())) for payload in payloads

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from countermand.payloads.encryption import load_cipher
-from countermand.saga.audit.database import LogTables, open_database
+from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trusted_keys
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
+from countermand.saga.audit.watermarks import Watermarks
 from countermand.saga.model.errors import AuditError
 from countermand.saga.records.store import Records
+from countermand.saga.storage.database import open_database
 from countermand.settings import Settings
 
 if TYPE_CHECKING:
@@ -36,11 +38,12 @@ def open_audit_log(settings: Settings) -> AuditLog:
 def open_records(settings: Settings) -> Records:
     """Return a client's access to the records of closed sagas. The database is opened on first use."""
     place = log_location(settings)
-    engine = cache(partial(open_database, place, LogTables, create=False))
+    engine = cache(partial(open_database, place, LOG_SCHEMA, create=False))
     return Records(
         lambda: engine() if settings.audit_database or Path(place).exists() else None,
         partial(_trusted_keys, settings.state_folder),
         timedelta(days=settings.record_days),
+        Watermarks(settings.state_folder),
     )
 
 
@@ -48,8 +51,9 @@ def open_checkpoints(settings: Settings) -> "SqlSaver":
     """Open the checkpointer of served graphs. On SQLite it has its own file, so that it does not delay the log."""
     from countermand.cache.checkpoints import SqlSaver  # noqa: PLC0415 - it loads LangGraph
 
-    place = settings.audit_database or settings.state_folder / "checkpoints.db"
-    return SqlSaver(place, load_cipher(settings.state_folder))
+    return SqlSaver(
+        checkpoints_location(settings), load_cipher(settings.state_folder), accept_plain=settings.accept_plain_payloads
+    )
 
 
 def _trusted_keys(folder: Path) -> Keyring:
@@ -63,6 +67,11 @@ def _trusted_keys(folder: Path) -> Keyring:
 def log_location(settings: Settings) -> str | Path:
     """The file or the database URL of the log."""
     return settings.audit_database or settings.state_folder / LOG_FILE
+
+
+def checkpoints_location(settings: Settings) -> str | Path:
+    """The file or the database URL of the checkpoints."""
+    return settings.audit_database or settings.state_folder / "checkpoints.db"
 
 
 def salts_location(settings: Settings) -> str | Path:

@@ -16,7 +16,7 @@ from temporalio.runtime import Runtime
 from temporalio.service import RPCError, RPCStatusCode, TLSConfig
 
 from countermand.payloads.converter import data_converter, storage_in
-from countermand.payloads.encryption import load_cipher
+from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError, load_cipher
 from countermand.runtime.embedded.endpoints import Endpoints, access_secret
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.errors import TemporalUnreachable
@@ -56,6 +56,7 @@ async def connect(
 
     Raises:
         TemporalUnreachable: Nothing responds at the address, the API key is rejected, or the namespace does not exist.
+        EncryptionError: There is no payload key, and the settings don't allow that.
     """
     settings = settings or Settings()
     profile: ClientConnectConfig = {} if endpoints.embedded or settings.test_server else load_profile(settings)
@@ -70,11 +71,23 @@ async def connect(
     until = asyncio.get_running_loop().time() + patience
     while True:
         try:
-            return await _connect(endpoints, plugins, converter, profile, runtime or silent_runtime())
+            client = await _connect(endpoints, plugins, converter, profile, runtime or silent_runtime())
         except TemporalUnreachable:
             if asyncio.get_running_loop().time() >= until:
                 raise
-        await asyncio.sleep(_RETRY_AFTER)
+            await asyncio.sleep(_RETRY_AFTER)
+        else:
+            _check_encrypted(client, endpoints, settings)
+            return client
+
+
+def _check_encrypted(client: Client, endpoints: Endpoints, settings: Settings) -> None:
+    may_be_plain = endpoints.embedded or settings.test_server or settings.accept_plain_payloads
+    if client.data_converter.payload_codec is None and not may_be_plain:
+        raise EncryptionError(
+            f"there is no payload key, so anyone who reaches the servers could read and forge sagas: set "
+            f"{KEY_VARIABLE} to the output of 'openssl rand -base64 32', or COUNTERMAND_ACCEPT_PLAIN_PAYLOADS=true"
+        )
 
 
 def configured_converter(settings: Settings) -> DataConverter:

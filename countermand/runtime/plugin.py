@@ -26,7 +26,6 @@ from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.values import Cipher
 from countermand.payloads.converter import data_converter
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.interceptors import BlockedLoopWatch, EmptyRequests, InitialState
@@ -50,6 +49,7 @@ from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.job import RevocationJob, read_preview, revoke_chosen
 from countermand.saga.revocation.selection import choose_sagas
+from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
@@ -127,7 +127,11 @@ class CountermandPlugin(SimplePlugin):
         notifiers = [Notifier(notify, site)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = langsmith_tracers()
-        records = [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention)] if audit else []
+        records = (
+            [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks)]
+            if audit
+            else []
+        )
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -150,7 +154,7 @@ class CountermandPlugin(SimplePlugin):
                 Janitor,
             ],
             activities=[
-                *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
+                *activities_of(served.with_former_names, step_watcher(feed) if feed else None).values(),
                 self.graphs.run_graph,
                 contexts.open_turn,
                 contexts.keep_turn,

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import cast
 
-from sqlalchemy.exc import SQLAlchemyError
 from temporalio.client import Client
 from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor
@@ -22,10 +21,13 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_audit_log, open_checkpoints
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.runtime.key_rotation import renew_old_locks
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.recovery.restore import check_not_restored
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
@@ -86,6 +88,9 @@ async def serving(
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
+        await check_not_restored(client)
+        if cipher is not None and len(cipher.key_ids) > 1:
+            await renew_old_locks(client, cipher)
         workers = run_workers(
             client,
             task_queue=task_queue,
@@ -102,6 +107,6 @@ async def _expire(checkpoints: SqlSaver, retention: timedelta) -> None:
     while True:
         try:
             await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)
-        except SQLAlchemyError as error:
+        except AuditError as error:
             logging.getLogger("countermand").warning("not all expired conversations were deleted: %r", error)
         await asyncio.sleep(_EXPIRE_EVERY.total_seconds())

@@ -76,7 +76,7 @@ async def run_workers(
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
     swarms = queue_of_swarms(task_queue)
-    tools = tools_of(client).values()
+    tools = tools_of(client).with_former_names
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
     workers = [
         worker_for(task_queue=queue_of_provider(task_queue, provider), rate=provider_rates.get(provider))

@@ -6,14 +6,25 @@ from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, func, select
 
 from countermand.saga.audit.chain import Receipt, RecordSeal, Signed, chain_head, content_hash, sha256
-from countermand.saga.audit.database import ClosingRow, Leaf, ReceiptRow, RecordRow, StoredReceipt
+from countermand.saga.audit.database import (
+    HOUR,
+    ClaimRow,
+    ClosingRow,
+    CountRow,
+    Leaf,
+    ReceiptRow,
+    RecordRow,
+    StoredReceipt,
+    TermRow,
+)
 from countermand.saga.audit.entries import ApprovalEntry, Entry, OutcomeEntry, StepEntry, VerdictEntry
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import Frozen, Outcome
+from countermand.saga.storage.envelope import content_of
 
 _ENTRY: TypeAdapter[Entry] = TypeAdapter(Entry)
 
@@ -41,6 +52,8 @@ class FindingKind(StrEnum):
     ROLLED_BACK = "rolled_back"
     FORK = "fork"
     RECORD_EDITED = "record_edited"
+    INDEX_EDITED = "index_edited"
+    CLAIM_MISSING = "claim_missing"
     ABSENT_FROM_LOG = "absent_from_log"
     STATE_DIFFERS = "state_differs"
 
@@ -247,6 +260,18 @@ def _steps_without_verdict(entries: Sequence[Entry]) -> Iterator[tuple[int, str]
 # Checks the records of closed sagas against the receipts that were signed with them.
 
 
+class Indexed(Frozen):
+    """The rows that a closing adds to other tables.
+
+    Attributes:
+        terms: Its search terms.
+        claims: The ``once_per`` actions of its steps that stay in effect.
+    """
+
+    terms: tuple[str, ...]
+    claims: tuple[str, ...]
+
+
 class StoredClosing(NamedTuple):
     """A closing's row, with the columns of its record that never change."""
 
@@ -259,21 +284,23 @@ class StoredClosing(NamedTuple):
     decided: int
     state: str
     nonce: bytes
+    indexed: str
     line: bytes
     body: bytes
 
     @property
     def seal(self) -> RecordSeal:
-        """The digest of this closing, which its receipt signs."""
+        """The digest of this closing, which its receipt signs. It stays the same when the payload key is replaced."""
+        signed = self._replace(line=content_of(self.line), body=content_of(self.body))
         # An edited row may have values of any type.
-        parts = (sha256(value if isinstance(value, bytes) else repr(value).encode("utf-16")) for value in self)
+        parts = (sha256(value if isinstance(value, bytes) else repr(value).encode("utf-16")) for value in signed)
         return RecordSeal(execution=str(self.execution), digest=sha256("".join(parts).encode()))
 
 
 def closings_of(connection: Connection, record: int) -> list[StoredClosing]:
     """Read a record's closings without verifying them, in order of decision: the last has the current state."""
     of_record = (RecordRow.saga, RecordRow.execution, RecordRow.tenant, RecordRow.account, RecordRow.started)
-    own = (ClosingRow.decided, ClosingRow.state, ClosingRow.nonce, ClosingRow.line, ClosingRow.body)
+    own = (ClosingRow.decided, ClosingRow.state, ClosingRow.nonce, ClosingRow.indexed, ClosingRow.line, ClosingRow.body)
     rows = connection.execute(
         select(ClosingRow.leaf, *of_record, *own)
         .join(RecordRow, RecordRow.id == ClosingRow.record)
@@ -313,5 +340,34 @@ def record_fault(
 def check_records(connection: Connection, keyring: Keyring) -> Iterator[Finding]:
     """Yield a finding for each edited or inserted record. Missing records count as erased or expired."""
     for record, saga in connection.execute(select(RecordRow.id, RecordRow.saga)).all():
-        if fault := record_fault(connection, record, closings_of(connection, record), keyring):
+        closings = closings_of(connection, record)
+        if fault := record_fault(connection, record, closings, keyring):
             yield Finding(kind=FindingKind.RECORD_EDITED, message=fault, saga=str(saga))
+        else:
+            yield from _check_indexed(connection, record, closings)
+    yield from _check_counts(connection)
+
+
+def _check_indexed(connection: Connection, record: int, closings: Sequence[StoredClosing]) -> Iterator[Finding]:
+    """Compare a record's search terms and claims with those that its authentic closings list."""
+    latest = closings[-1]
+    indexed = [Indexed.model_validate_json(closing.indexed) for closing in closings]
+    signed = {(term, latest.tenant, latest.started) for each in indexed for term in each.terms}
+    stored = connection.execute(select(TermRow.term, TermRow.tenant, TermRow.started).filter_by(record=record))
+    if set(map(tuple, stored)) != signed:
+        message = "its search terms differ from the signed ones, so a search may miss it, or find it wrongly"
+        yield Finding(kind=FindingKind.INDEX_EDITED, message=message, saga=latest.saga)
+    for action in indexed[-1].claims:
+        if connection.scalar(select(ClaimRow.action).filter_by(action=action)) is None:
+            message = f"its claim of {action} was deleted, so once_per may let that call be made again"
+            yield Finding(kind=FindingKind.CLAIM_MISSING, message=message, saga=latest.saga)
+
+
+def _check_counts(connection: Connection) -> Iterator[Finding]:
+    groups = (RecordRow.tenant, (RecordRow.started // HOUR).label("hour"), RecordRow.state, RecordRow.failed_tool)
+    actual = connection.execute(select(*groups, func.count()).group_by(*groups))
+    stored = connection.execute(
+        select(CountRow.tenant, CountRow.hour, CountRow.state, CountRow.failed_tool, CountRow.sagas)
+    )
+    if set(map(tuple, actual)) != set(map(tuple, stored)):
+        yield Finding(kind=FindingKind.INDEX_EDITED, message="the counts of the overview differ from the records")

@@ -1,9 +1,7 @@
 """The log's tables, and how they are read as stored, without verifying anything."""
 
-import sqlite3
-import tempfile
 from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -11,7 +9,6 @@ from typing import NamedTuple
 from sqlalchemy import (
     BigInteger,
     Connection,
-    Engine,
     Index,
     Integer,
     LargeBinary,
@@ -21,38 +18,28 @@ from sqlalchemy import (
     UniqueConstraint,
     and_,
     bindparam,
-    create_engine,
-    event,
     false,
     func,
-    make_url,
     or_,
     select,
 )
-from sqlalchemy.exc import ArgumentError, DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
-from sqlalchemy.pool import ConnectionPoolEntry
 
-from countermand._files import make_private_folder
-from countermand._imports import install_command
 from countermand.saga.audit.chain import Lookup, Node, TreeHead, inclusion_ranges, nodes_of, range_hash
 from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.database import open_database, reading
+from countermand.saga.storage.schema import Schema
 
-_WRITE = "countermand_write"
-_WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
 _SERIAL = BigInteger().with_variant(Integer, "sqlite")
 
 _LEAVES_AT_ONCE = 1000
 
-
-# The tables of the audit log and of closed sagas, and connections that allow one writer at a time.
+HOUR = 3_600_000_000
+"""In microseconds, the unit of the records' times."""
 
 
 class LogTables(DeclarativeBase):
-    """The tables of the log, and of the record of closed sagas.
-
-    Workers create missing tables when they start. Old workers run next to new ones, so a release may only add tables.
-    """
+    """The tables of the log, and of the record of closed sagas."""
 
 
 class ReceiptRow(LogTables):
@@ -125,9 +112,10 @@ class RecordRow(LogTables):
 
 
 class ClosingRow(LogTables):
-    """A saga's state as one workflow closed it: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload.
+    """A saga's state as one workflow closed it: a ``SagaLine`` and a ``ClosedSaga``, each in an envelope.
 
     The receipt at ``leaf`` signs its digest. Erasing the row erases ``nonce``, so that the digest reveals nothing.
+    ``indexed`` is an ``Indexed`` in JSON, by which the receipt also signs the rows that the closing adds elsewhere.
     """
 
     __tablename__ = "saga_closings"
@@ -137,6 +125,7 @@ class ClosingRow(LogTables):
     decided: Mapped[int] = mapped_column(BigInteger)
     state: Mapped[str] = mapped_column(String(32))
     nonce: Mapped[bytes] = mapped_column(LargeBinary)
+    indexed: Mapped[str] = mapped_column(Text)
     line: Mapped[bytes] = mapped_column(LargeBinary)
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
@@ -154,14 +143,18 @@ class TermRow(LogTables):
 
 
 class ClaimRow(LogTables):
-    """The step that last claimed a business action (``once_per``). The row is deleted with its saga's record."""
+    """The step that last claimed a business action (``once_per``). The row is deleted with its saga's record.
+
+    ``step`` is the step's number, in an envelope that opens only for this action, saga and execution.
+    """
 
     __tablename__ = "saga_claims"
 
     action: Mapped[str] = mapped_column(String(128), primary_key=True)
     saga: Mapped[str] = mapped_column(String(256), index=True)
     execution: Mapped[str] = mapped_column(String(64))
-    step_no: Mapped[int]
+    claimed: Mapped[int] = mapped_column(BigInteger)
+    step: Mapped[bytes] = mapped_column(LargeBinary)
 
 
 class CountRow(LogTables):
@@ -177,6 +170,15 @@ class CountRow(LogTables):
     sagas: Mapped[int]
 
 
+class RotationRow(LogTables):
+    """The time since which all processes encrypt with a payload key, in an envelope. ``admin rekey`` writes it."""
+
+    __tablename__ = "payload_key_rotations"
+
+    key_id: Mapped[str] = mapped_column(String(16), primary_key=True)
+    since: Mapped[bytes] = mapped_column(LargeBinary)
+
+
 class SaltTables(DeclarativeBase):
     """The salts, in a separate database: a deleted salt is gone, however many copies of the log exist."""
 
@@ -189,98 +191,11 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: bool) -> Engine:
-    """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also creates the tables that it lacks.
+LOG_SCHEMA = Schema("log", LogTables.metadata, version=1)
+SALT_SCHEMA = Schema("salts", SaltTables.metadata, version=1)
 
-    Raises:
-        AuditError: The URL is invalid, the file does not exist and ``create`` is false, or the database is unreachable.
-    """
-    text = str(where)
-    try:
-        url = make_url(text if "://" in text else f"sqlite:///{Path(text).absolute()}")
-    except ArgumentError as error:
-        raise AuditError("invalid database URL for the audit log: use a file path or postgresql+psycopg://…") from error
-    name = url.render_as_string(hide_password=True)
-    sqlite = url.get_backend_name() == "sqlite"
-    if sqlite:
-        _prepare_file(Path(url.database or ""), create=create)
-    try:
-        # An error that quotes a statement's parameters would carry a salt into the workflow's history.
-        engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30} if sqlite else {})
-        if sqlite:
-            event.listen(engine, "connect", _configure_sqlite)
-            event.listen(engine, "begin", _begin_sqlite)
-        if create:
-            with writing(engine) as connection:
-                tables.metadata.create_all(connection)
-        else:
-            engine.connect().close()
-    except ImportError as error:
-        raise AuditError(f"{name}: the database driver is missing: {install_command('postgres')}") from error
-    except SQLAlchemyError as error:
-        raise AuditError(f"{name}: cannot be opened: {str(error.args[0]).splitlines()[0]}") from error
-    return engine
-
-
-@contextmanager
-def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
-    """A write transaction, committed on exit. On PostgreSQL, only an ``exclusive`` one waits for the others."""
-    with engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
-        if exclusive and engine.dialect.name == "postgresql":
-            connection.execute(select(func.pg_advisory_xact_lock(_WRITERS_LOCK)))
-        yield connection
-
-
-@contextmanager
-def reading(engine: Engine) -> Generator[Connection]:
-    """A read transaction on one snapshot of the log.
-
-    Raises:
-        AuditError: The database does not contain an audit log.
-    """
-    snapshot = {"isolation_level": "REPEATABLE READ"} if engine.dialect.name == "postgresql" else {}
-    try:
-        with engine.connect().execution_options(**snapshot) as connection:
-            yield connection
-    except DBAPIError as error:
-        name = engine.url.render_as_string(hide_password=True)
-        raise AuditError(f"{name}: cannot be read as an audit log: {str(error.orig).splitlines()[0]}") from error
-
-
-def truncate_journal(engine: Engine) -> None:
-    """Remove deleted rows from the disk: SQLite's write-ahead log still contains their pages."""
-    if engine.dialect.name == "sqlite":
-        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)")
-
-
-def _prepare_file(path: Path, *, create: bool) -> None:
-    if path.exists():
-        return
-    if not create:
-        raise AuditError(f"{path} does not exist: give the path of the audit database, or run a saga first")
-    make_private_folder(path.parent)
-    # Switch to WAL before the file has its final name: two workers switching one file don't wait, one fails.
-    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
-        fresh = Path(folder) / path.name
-        fresh.touch(mode=0o600)
-        with closing(sqlite3.connect(fresh)) as connection:
-            connection.execute("PRAGMA journal_mode=WAL")
-        with suppress(FileExistsError):
-            path.hardlink_to(fresh)
-
-
-def _configure_sqlite(connection: sqlite3.Connection, _entry: ConnectionPoolEntry) -> None:
-    connection.isolation_level = None  # the driver's own BEGIN comes too late to be IMMEDIATE
-    # A receipt that was returned must survive a power failure: its loss would look like tampering.
-    connection.execute("PRAGMA synchronous=FULL")
-    connection.execute("PRAGMA secure_delete=ON")
-
-
-def _begin_sqlite(connection: Connection) -> None:
-    # A deferred transaction that reads first and then writes fails under concurrency instead of waiting.
-    writes = connection.get_execution_options().get(_WRITE, False)
-    connection.exec_driver_sql("BEGIN IMMEDIATE" if writes else "BEGIN")
+SEALED_RECORDS = (ClosingRow.line, ClosingRow.body, ClaimRow.step)
+"""The columns of the records whose values are envelopes."""
 
 
 # Reads the log as stored, without verifying anything.
@@ -385,7 +300,7 @@ def read_log(where: str | Path) -> Generator[LogReader]:
     Raises:
         AuditError: The log does not exist or can't be read.
     """
-    engine = open_database(where, LogTables, create=False)
+    engine = open_database(where, LOG_SCHEMA, create=False)
     try:
         with reading(engine) as connection:
             yield LogReader(connection)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import ValidationError
 from sqlalchemy import Connection, bindparam, delete, func, insert, select
@@ -29,21 +30,20 @@ from countermand.saga.audit.chain import (
     to_record,
 )
 from countermand.saga.audit.database import (
+    LOG_SCHEMA,
+    SALT_SCHEMA,
     EntryRow,
     HeadRow,
-    LogTables,
     NodeRow,
     ReceiptRow,
     SaltRow,
-    SaltTables,
     fetch_nodes,
-    open_database,
-    truncate_journal,
-    writing,
 )
 from countermand.saga.audit.entries import Entry, SagaEntries
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, Signer, load_signer, trusted_keys
+from countermand.saga.audit.watermarks import RESTORES, Watermarks, log_id_of
 from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.database import open_database, truncate_journal, writing
 
 _SALT_BYTES = 32
 _SALT = select(SaltRow.salt).filter_by(saga=bindparam("saga"))
@@ -78,7 +78,7 @@ class Salts:
     """
 
     def __init__(self, where: str | Path, *, create: bool = True) -> None:
-        self._engine = open_database(where, SaltTables, create=create)
+        self._engine = open_database(where, SALT_SCHEMA, create=create)
 
     def find(self, saga_id: str) -> bytes | None:
         """The saga's salt; None if it has none or was forgotten."""
@@ -106,6 +106,14 @@ class Salts:
         self._engine.dispose()
 
 
+class _Written(NamedTuple):
+    """The result of an append. ``head`` is None if the log had the entries already."""
+
+    receipt: Receipt
+    head: TreeHead | None = None
+    log_id: str = ""
+
+
 class AuditLog:
     """Writes to a log. Several processes may write to the same log; their appends run one at a time.
 
@@ -115,6 +123,7 @@ class AuditLog:
         signer: Signs receipts and heads.
         keyring: File with the earlier keys, whose receipts sign older records.
         heads: File to publish each head to, ideally on storage that this process can only append to.
+        watermarks: Where this machine keeps the newest head, by which it notices a log that has gone back in time.
         witness: A command that receives each head on its standard input.
         record_retention: How long the records of closed sagas are kept in its database; the log itself is forever.
     """
@@ -127,11 +136,13 @@ class AuditLog:
         signer: Signer,
         keyring: Path | None = None,
         heads: Path | None = None,
+        watermarks: Watermarks | None = None,
         witness: str = "",
         record_retention: timedelta = RECORD_RETENTION,
     ) -> None:
-        self.engine = open_database(where, LogTables, create=True)
+        self.engine = open_database(where, LOG_SCHEMA, create=True)
         self.record_retention = record_retention
+        self.watermarks = watermarks
         self._salts = salts
         self._signer = signer
         self._keyring = keyring
@@ -167,6 +178,7 @@ class AuditLog:
             signer=signer,
             keyring=folder / KEYRING_FILE,
             heads=folder / HEADS_FILE,
+            watermarks=Watermarks(folder),
             witness=witness,
             record_retention=record_retention,
         )
@@ -179,14 +191,17 @@ class AuditLog:
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
-            AuditError: A part of the log is missing.
+            LogBehind: The log has gone back in time. An append would fork it, unless it declares the restore.
+            AuditError: The database is unavailable, or a part of the log is missing.
         """
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
         with self._turn:
-            receipt, head = self._write(batch, record)
-        if head is not None:
-            self._publish(head)
-        return receipt
+            written = self._write(batch, record)
+            if written.head is not None and self.watermarks is not None:
+                self.watermarks.advance(written.log_id, written.head)
+        if written.head is not None:
+            self._publish(written.head)
+        return written.receipt
 
     def trusted_keys(self) -> Keyring:
         """The keys whose receipts this process trusts. Reads a file."""
@@ -197,18 +212,20 @@ class AuditLog:
         self.engine.dispose()
         self._salts.close()
 
-    def _write(self, batch: SagaEntries, record: RecordWriter | None) -> tuple[Receipt, TreeHead | None]:
-        """Write a saga's entries, unless the log has them; returns their receipt, and the new head."""
+    def _write(self, batch: SagaEntries, record: RecordWriter | None) -> _Written:
+        """Write a saga's entries, unless the log has them."""
         saga_id = batch.saga_id
         salt = self._salts.get_or_create(saga_id)
         records = [to_record(entry, salt) for entry in batch.entries]
         digests = [sha256(body) for body in records]
         content = content_hash(digests)
         with writing(self.engine) as connection:
+            if self.watermarks is not None and saga_id != RESTORES:
+                self.watermarks.check(connection)
             receipts = connection.execute(_RECEIPTS, {"saga": saga_id}).all()
             for earlier in receipts:
                 if earlier.content == content:
-                    return Receipt.model_validate_json(earlier.body), None
+                    return _Written(Receipt.model_validate_json(earlier.body))
             now = datetime.now(UTC)
             previous = sha256(receipts[-1].body.encode()) if receipts else None
             leaf, n = connection.scalar(_SIZE) or 0, len(receipts) + 1
@@ -221,7 +238,8 @@ class AuditLog:
                 insert(EntryRow),
                 [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
             )
-            return receipt, self._add_leaf(connection, leaf, leaf_hash(body), now)
+            head = self._add_leaf(connection, leaf, leaf_hash(body), now)
+            return _Written(receipt, head, log_id_of(connection))
 
     def _publish(self, head: TreeHead) -> None:
         if self._heads is not None:

@@ -18,10 +18,8 @@ from countermand.saga.audit.checks import (
 from countermand.saga.audit.database import Leaf, LogReader
 from countermand.saga.audit.entries import CloseEntry, RestoreEntry
 from countermand.saga.audit.keys import Keyring
+from countermand.saga.audit.watermarks import RESTORES
 from countermand.saga.model.reports import SagaState
-
-RESTORES = "countermand/restore"
-"""The pseudo saga id under which the log stores the entries that declare a restore."""
 
 
 def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> Verification:

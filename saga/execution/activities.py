@@ -37,7 +37,9 @@ from countermand.saga.model.activity_inputs import (
     read_name,
 )
 from countermand.saga.model.errors import (
+    DECLARE_RESTORE,
     AtLeastPartlyDone,
+    LogBehind,
     NotCalled,
     NotStarted,
     PartlyDone,
@@ -358,19 +360,22 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
 
 
 async def _check_not_restored(call: StepContext) -> None:
-    """Refuse an undo if this run's record exists and is not ``compensated``: Temporal was restored from a backup."""
-    info, closed = activity.info(), None
-    if (info.workflow_id, execution_of(info.workflow_run_id or "")) == (call.saga_id, call.execution):
-        # A rollback must not depend on the database.
-        with suppress(Exception):
-            closed = await asyncio.wait_for(
-                read_closed(activity.client(), call.saga_id, call.execution), _RECORD_WITHIN
-            )
+    """Refuse the undo of a saga that runs again from a backup: it may have committed since that backup was made."""
+    info = activity.info()
+    if (info.workflow_id, execution_of(info.workflow_run_id or "")) != (call.saga_id, call.execution):
+        return
+    client = activity.client()
+    try:
+        closed = await asyncio.wait_for(read_closed(client, call.saga_id, call.execution), _RECORD_WITHIN)
+    except LogBehind as behind:
+        saga = await client.get_workflow_handle(call.saga_id).describe()
+        if saga.start_time < behind.lost_until:
+            raise ToolRefused(f"not undone, because {behind}") from behind
+        return
+    except Exception:  # noqa: BLE001 - a rollback must not depend on the database
+        return
     if closed is not None and closed.state is not SagaState.COMPENSATED:
-        raise ToolRefused(
-            f"not undone, because the saga's record says that it is {closed.state}: if a backup was restored, stop "
-            "the workers and run 'countermand admin restore'"
-        )
+        raise ToolRefused(f"not undone, because the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
 
 def _probe(tool: AnyTool, attempts: Attempts) -> Activity:

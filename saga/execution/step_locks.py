@@ -258,7 +258,7 @@ async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: Ste
     find = partial(
         workflow.execute_activity,
         FIND_ACTION,
-        Action(tool=tool.name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
+        Action(tool=tool.first_name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
         result_type=Earlier,
         summary=f"was {tool.name} done before?",
         start_to_close_timeout=timedelta(minutes=1),

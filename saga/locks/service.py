@@ -11,19 +11,26 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 from zlib import crc32
 
 from pydantic import BaseModel
 from temporalio import activity, workflow
-from temporalio.client import Client, WithStartWorkflowOperation, WorkflowExecutionStatus, WorkflowHandle
+from temporalio.client import (
+    Client,
+    WithStartWorkflowOperation,
+    WorkflowContinuedAsNewError,
+    WorkflowExecutionStatus,
+    WorkflowFailureError,
+    WorkflowHandle,
+)
 from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
 from temporalio.exceptions import ApplicationError, FailureError
 from temporalio.exceptions import ApplicationErrorCategory as Category
 from temporalio.service import RPCError, RPCStatusCode, ServiceClient
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from countermand.saga.history.requests import update_shared
+from countermand.saga.history.requests import if_found, update_shared
 from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
 from countermand.saga.model.in_workflow import recorded_answer
@@ -376,6 +383,13 @@ class LockService:
             start_signal=RELEASE_LOCKS,
             start_signal_args=[release],
         )
+
+    async def renew(self, client: Client, run: WorkflowHandle[Any, Any]) -> None:
+        """Have a run of a lock workflow continue as a new one with the same table, and wait for that."""
+        self._served(client)
+        await if_found(run.cancel())
+        with suppress(WorkflowContinuedAsNewError, WorkflowFailureError):
+            await run.result(follow_runs=False)
 
     def _served(self, client: Client) -> Client:
         """Start this process's lock worker for the client's namespace if needed, and return its plugin-free client."""

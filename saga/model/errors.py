@@ -13,6 +13,7 @@
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── IdempotencyError             use a new key for a new request; nothing was done
     ├── ToolMissing                  load the pack of a tool that a graph or a history names
+    ├── IncompatibleRelease          resume the run on a release that has its nodes and tools; nothing was done
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── Overloaded                   try again later, or in another process; nothing was done
     ├── SagaFailed                   final: the saga can only be rolled back now
@@ -20,7 +21,7 @@
                                      not catch it
 """
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from temporalio.exceptions import ApplicationError, TemporalError
@@ -29,6 +30,8 @@ from typing_extensions import override
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.reports import Cause, SagaReport, SagaState
 from countermand.saga.model.wording import NOT_AVAILABLE
+
+DECLARE_RESTORE = "if a backup was restored, stop all workers and run 'countermand admin restore'"
 
 
 class CountermandError(Exception):
@@ -187,6 +190,21 @@ class ToolMissing(CountermandError):
         self.names = names
 
 
+class IncompatibleRelease(CountermandError, RuntimeError):
+    """A run can't be resumed by this code, which lacks a node or a tool that the run depends on.
+
+    Nothing was done. The run's saga stays open, so that a release which has them can resume the run. It is a
+    ``RuntimeError`` too, because LangGraph's server shows its clients the text of only a few built-in errors.
+
+    Example::
+
+        try:
+            agent.invoke({"messages": ["A flight to Oslo"]})
+        except IncompatibleRelease as error:
+            print(error)  # names the missing node or tool
+    """
+
+
 class TemporalUnreachable(CountermandError):
     """Temporal does not respond or rejects the connection; the message names the address."""
 
@@ -250,3 +268,18 @@ def unwrapped(error: Exception) -> Exception:
 
 class AuditError(CountermandError):
     """An audit operation failed. The message says what is wrong and how to fix it."""
+
+
+class LogBehind(AuditError):
+    """The database of the audit log and the records has gone back in time, as after a restore that was not declared.
+
+    Attributes:
+        lost_until: When the newest receipt was signed that it is known to lack.
+    """
+
+    def __init__(self, lost_until: datetime) -> None:
+        super().__init__(
+            f"the audit database has gone back in time, and lacks what it had on {lost_until:%Y-%m-%d %H:%M:%S} UTC: "
+            f"{DECLARE_RESTORE}"
+        )
+        self.lost_until = lost_until

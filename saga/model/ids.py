@@ -46,6 +46,9 @@ REQUEST = "request/"
 RUN = "run-"
 """``run-<random>`` is the saga of a graph's run, or of a block, without an idempotency key."""
 
+HELD = "countermand.held"
+"""The memo of a turn that waits for another release: what the workers' code lacks."""
+
 SWARM_QUEUE = "-swarm"
 """Ends the name of the task queue on which an application runs its batches."""
 

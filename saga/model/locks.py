@@ -21,6 +21,9 @@ _MAX_LENGTH = 120
 
 FIND_ACTION = "countermand.find_action"
 
+ACTION = "once:"
+"""The prefix of the name of a ``once_per`` action, which is also that of its lock."""
+
 ALREADY_DONE = "\n\nThis was already done by an earlier call, and was not repeated."
 """The note that a model reads after a result that ``once_per`` has reused."""
 

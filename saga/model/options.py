@@ -227,6 +227,8 @@ class ToolOptions(TypedDict, total=False):
         once_per: The arguments that identify a business action: ``["order_id"]``. A call with the same values, in any
             saga of the application and tenant, gets the first one's result and is not made, unless that was undone.
         outbox: For an irreversible tool: its call is queued, and runs only if the saga commits.
+        formerly: The names that the tool had in earlier releases, the oldest first. It undoes the calls that were
+            recorded under them, and its ``once_per`` counts those calls.
         execution: Timeouts, retries and concurrency.
         trust: Ids, their owners, and untrusted text.
         monitoring: What reconciliation and reports need.
@@ -242,6 +244,7 @@ class ToolOptions(TypedDict, total=False):
     locks: str | Sequence[str]
     once_per: str | Sequence[str]
     outbox: bool
+    formerly: str | Sequence[str]
     execution: Execution
     trust: Trust
     monitoring: Monitoring

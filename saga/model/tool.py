@@ -86,6 +86,7 @@ class Tool(Generic[ArgsT, ResultT]):
     locks: tuple[str, ...] = ()
     once_per: tuple[str, ...] = ()
     outbox: bool = False
+    formerly: tuple[str, ...] = ()
     guarantees: Guarantees = field(default_factory=Guarantees)
     execution: Execution = field(default_factory=Execution)
     trust: Trust = field(default_factory=Trust, compare=False)
@@ -121,6 +122,18 @@ class Tool(Generic[ArgsT, ResultT]):
     def repeatable(self) -> bool:
         """Whether a retry is safe: the tool is idempotent or a read. A probe is not enough, as a call may land late."""
         return self.guarantees.idempotent or self.effect is Effect.READ
+
+    @property
+    def first_name(self) -> str:
+        """The name under which it was first released. Its ``once_per`` actions keep that name."""
+        return self.formerly[0] if self.formerly else self.name
+
+    def under_former_name(self, name: str) -> Self:
+        """A copy for the steps that were recorded under one of its former names."""
+        undo_name = self.undo_name
+        if undo_name and undo_name.startswith(f"{self.name}."):
+            undo_name = name + undo_name.removeprefix(self.name)
+        return replace(self, name=name, undo_name=undo_name)
 
     def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
         """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""

@@ -60,6 +60,7 @@ class Toolset(Mapping[str, AnyTool]):
         if lifespan is not None:
             self._lifespans.append(lifespan)
             _with_lifespan.update({id(tool): tool for tool in self.values()})
+        self._renamed = _by_former_name(self._tools)
         for tool in self.values():
             # Both are types of activities: the undo would run the other tool.
             if tool.undo_name in self._tools:
@@ -85,6 +86,11 @@ class Toolset(Mapping[str, AnyTool]):
         """The tools as they were given, for a graph: ``create_agent(model, TOOLS.declared)``."""
         return list(self._declared.values())
 
+    @property
+    def with_former_names(self) -> list[AnyTool]:
+        """The tools, and a copy of each renamed one for every former name. A worker has activities for all of them."""
+        return [*self.values(), *self._renamed.values()]
+
     def named(self, name: str) -> AnyTool:
         """Return the tool with this name, which may be one that only ``recorded`` finds.
 
@@ -96,8 +102,10 @@ class Toolset(Mapping[str, AnyTool]):
         return tool
 
     def find(self, name: str) -> AnyTool | None:
-        """Return the tool with this name, or None."""
-        return self._tools.get(name) or next((tool for find in self._finders if (tool := find(name))), None)
+        """Return the tool with this name or former name, or None."""
+        if tool := self._tools.get(name) or self._renamed.get(name):
+            return tool
+        return next((tool for find in self._finders if (tool := find(name))), None)
 
     @asynccontextmanager
     async def connected(self) -> AsyncGenerator[None]:
@@ -120,6 +128,19 @@ class Toolset(Mapping[str, AnyTool]):
     @override
     def __len__(self) -> int:
         return len(self._tools)
+
+
+def _by_former_name(tools: Mapping[str, AnyTool]) -> dict[str, AnyTool]:
+    renamed: dict[str, AnyTool] = {}
+    for tool in tools.values():
+        for name in tool.formerly:
+            if name in tools or name in renamed:
+                raise ToolDeclarationError(
+                    f"tool {tool.name!r}: its former name {name!r} is also that of another tool, so the calls that "
+                    "were recorded under it could be either's: rename the other tool"
+                )
+            renamed[name] = tool.under_former_name(name)
+    return renamed
 
 
 # How code finds its application's tools: a client carries them, and hands them to the workflows of its workers.
@@ -155,9 +176,9 @@ def served_tools() -> Toolset:
 
 def why_not_served(tool: AnyTool) -> str | None:
     """Return why a workflow can't call a tool, or None. Unless dynamic, it must be the object the worker serves."""
-    served = served_tools().get(tool.name)
-    if served is tool or tool.dynamic:
+    if tool.dynamic or any(tool is served for served in served_tools().with_former_names):
         return None
+    served = served_tools().get(tool.name)
     if served is None:
         return f"the worker does not serve the tool {tool.name!r}: add it to the Toolset of its CountermandPlugin"
     return (

@@ -9,18 +9,17 @@ from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exi
 from sqlalchemy.orm import InstrumentedAttribute, aliased
 
 from countermand.saga.audit.chain import RecordSeal
-from countermand.saga.audit.checks import StoredClosing
-from countermand.saga.audit.database import ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
+from countermand.saga.audit.checks import Indexed, StoredClosing
+from countermand.saga.audit.database import HOUR, ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.model.ids import StepKey
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
+from countermand.saga.records.claims import Claim, restore_claim
 from countermand.saga.records.lines import Filters, Search
 
 ColumnsT = TypeVarTuple("ColumnsT")
 
 EPOCH = datetime.fromtimestamp(0, UTC)
-HOUR = 3_600_000_000
 
 _COUNTED = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
 
@@ -37,12 +36,13 @@ _ADD_TO_COUNT = (
 
 
 class Closing(NamedTuple):
-    """A closed saga, ready to be written: its search terms, and its encrypted line and body."""
+    """A closed saga, ready to be written: its search terms, its sealed line and body, and its claims."""
 
     saga: ClosedSaga
     terms: frozenset[str]
     line: bytes
     body: bytes
+    claims: tuple[Claim, ...]
 
 
 def microseconds(time: datetime) -> int:
@@ -74,10 +74,25 @@ def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
             connection.execute(latest.filter_by(id=record))
             _count(connection, (tenant, started, known.state, known.failed_tool), -1)
             _count(connection, (tenant, started, saga.state, failed_tool), +1)
-    own = (decided, saga.state.value, secrets.token_bytes(32), closing.line, closing.body)
-    stored = StoredClosing(leaf, saga.id, key["execution"], tenant, owner.user, started, *own)
-    columns = {name: getattr(stored, name) for name in ("leaf", "decided", "state", "nonce", "line", "body")}
-    connection.execute(insert(ClosingRow), {"record": record, **columns})
+    actions = tuple(claim.action for claim in closing.claims)
+    stored = StoredClosing(
+        leaf=leaf,
+        saga=saga.id,
+        execution=key["execution"],
+        tenant=tenant,
+        account=owner.user,
+        started=started,
+        decided=decided,
+        state=saga.state.value,
+        nonce=secrets.token_bytes(32),
+        indexed=Indexed(terms=tuple(sorted(closing.terms)), claims=actions).model_dump_json(),
+        line=closing.line,
+        body=closing.body,
+    )
+    own = ("leaf", "decided", "state", "nonce", "indexed", "line", "body")
+    connection.execute(insert(ClosingRow), {"record": record, **{name: getattr(stored, name) for name in own}})
+    for claim in closing.claims:
+        restore_claim(claim, connection)
     if terms:
         rows = [{"record": record, "term": term, "tenant": tenant, "started": started} for term in terms]
         connection.execute(insert(TermRow), rows)
@@ -95,21 +110,6 @@ def remove(records: Collection[int], connection: Connection) -> None:
     connection.execute(delete(TermRow).where(TermRow.record.in_(records)))
     connection.execute(delete(ClosingRow).where(ClosingRow.record.in_(records)))
     connection.execute(delete(RecordRow).where(RecordRow.id.in_(records)))
-
-
-def claimant(action: str) -> Select[str, str, int]:
-    """The parts of the key of the step that has claimed an action."""
-    return select(ClaimRow.saga, ClaimRow.execution, ClaimRow.step_no).filter_by(action=action)
-
-
-def claim(action: str, key: StepKey, replacing: StepKey | None, connection: Connection) -> bool:
-    """Claim an action for the step ``key``. Returns False if its current claimant is not ``replacing``."""
-    if connection.execute(claimant(action)).first() != replacing:
-        return False
-    connection.execute(delete(ClaimRow).filter_by(action=action))
-    row = {"action": action, "saga": key.saga_id, "execution": key.execution, "step_no": key.step_no}
-    connection.execute(insert(ClaimRow), row)
-    return True
 
 
 def _count(connection: Connection, counted: tuple[str, int, str, str], change: int) -> None:

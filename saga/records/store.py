@@ -1,16 +1,14 @@
 """Writes, reads, searches and deletes the records of closed sagas."""
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import NamedTuple, TypeVarTuple
 
-from pydantic import BaseModel
-from sqlalchemy import Engine, Row, Select, select
+from sqlalchemy import Connection, Engine, Row, Select, select
 from temporalio import activity
-from temporalio.api.common.v1 import Payloads
 from temporalio.client import Client
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
@@ -18,10 +16,11 @@ from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.checks import StoredClosing, closings_of, record_fault
-from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow, reading, truncate_journal, writing
+from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow
 from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaEntries
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
+from countermand.saga.audit.watermarks import Watermarks
 from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_of, read_left_out
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
@@ -30,12 +29,16 @@ from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
-from countermand.saga.records import statements
+from countermand.saga.records import claims, statements
 from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of
+from countermand.saga.records.sealing import envelope_of, place_of, seal, unseal
 from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by, write
+from countermand.saga.storage.database import reading, truncate_journal, writing
 
-ModelT = TypeVar("ModelT", bound=BaseModel)
 ColumnsT = TypeVarTuple("ColumnsT")
+
+_BODY = "record of a saga"
+_LINE = "summary of a saga"
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -65,19 +68,28 @@ class Records(ClosedSagas):
         database: Returns the database, or None while there is none; called in a thread.
         keys: Returns the keys whose receipts are trusted; called in a thread.
         retention: How long a saga is kept after its state last changed.
+        watermarks: Reveal a database that has gone back in time. Then no record or claim is read from it.
     """
 
     def __init__(
-        self, database: Callable[[], Engine | None], keys: Callable[[], Keyring], retention: timedelta
+        self,
+        database: Callable[[], Engine | None],
+        keys: Callable[[], Keyring],
+        retention: timedelta,
+        watermarks: Watermarks | None = None,
     ) -> None:
         self._keys = keys
         self._database = database
         self._retention = retention
+        self._watermarks = watermarks
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
         stored = await asyncio.to_thread(self._verified, saga_id, execution)
-        closings = [await _unsealed(client, closing.body, ClosedSaga) for closing in stored]
+        closings: list[ClosedSaga] = []
+        for closing in stored:
+            place = place_of(_BODY, closing.tenant, closing.account, closing.saga, closing.execution)
+            closings.append(await unseal(client, closing.body, place, ClosedSaga))
         if not closings:
             return None
         # A later workflow may have taken over only some of the steps.
@@ -103,18 +115,36 @@ class Records(ClosedSagas):
     async def delete_expired(self) -> None:
         await self._delete(select(RecordRow.id).where(RecordRow.decided < self._horizon()).limit(25 * _DELETED_AT_ONCE))
 
-    async def claimant(self, action: str) -> StepKey | None:
-        """The step that has last claimed a business action."""
-        return next(map(StepKey._make, await self._rows(statements.claimant(action))), None)
+    async def check_current(self) -> None:
+        """Raise ``LogBehind`` if the database has gone back in time."""
 
-    async def claim(self, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
+        def check() -> None:
+            if (engine := self._database()) is not None:
+                with self._reading_current(engine):
+                    return
+
+        await asyncio.to_thread(check)
+
+    async def claimant(self, client: Client, action: str) -> StepKey | None:
+        """The step that has last claimed a business action."""
+
+        def read() -> StepKey | None:
+            with self._reading_current(self._database_of_claims()) as connection:
+                return claims.read_claimant(action, envelope_of(client), connection)
+
+        return await asyncio.to_thread(read)
+
+    async def claim(self, client: Client, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
         """Claim an action for the step ``key``. Returns False if its current claimant is not ``replacing``."""
+        envelope = envelope_of(client)
 
         def write() -> bool:
-            if (engine := self._database()) is None:
-                raise AuditError("there is no database for the claims of once_per")
-            with writing(engine) as connection:
-                return statements.claim(action, key, replacing, connection)
+            with writing(self._database_of_claims()) as connection:
+                if claims.read_claimant(action, envelope, connection) != replacing:
+                    return False
+                now = microseconds(datetime.now(UTC))
+                claims.write_claim(claims.sealed_claim(action, key, now, envelope), connection)
+                return True
 
         return await asyncio.to_thread(write)
 
@@ -157,12 +187,25 @@ class Records(ClosedSagas):
         if engine := await asyncio.to_thread(self._database):
             await asyncio.to_thread(truncate_journal, engine)
 
+    def _database_of_claims(self) -> Engine:
+        if (engine := self._database()) is None:
+            raise AuditError("there is no database for the claims of once_per")
+        return engine
+
+    @contextmanager
+    def _reading_current(self, engine: Engine) -> Generator[Connection]:
+        """A read transaction in which a missing row is evidence. Raises ``LogBehind`` if it would be none."""
+        with reading(engine) as connection:
+            if self._watermarks is not None:
+                self._watermarks.check(connection)
+            yield connection
+
     def _verified(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
         """Verify all of a saga's records, and return the closings of ``execution``, or of the newest unexpired one."""
         if (engine := self._database()) is None:
             return []
         newest: list[StoredClosing] = []
-        with reading(engine) as connection:
+        with self._reading_current(engine) as connection:
             executions = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
             for record in connection.scalars(executions).all():
                 closings = closings_of(connection, record)
@@ -173,15 +216,16 @@ class Records(ClosedSagas):
         return newest
 
     async def _lines(self, client: Client, records: Select[int] | list[int]) -> list[SagaLine]:
+        where_stored = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
         rows = await self._rows(
-            select(RecordRow.id, RecordRow.started, ClosingRow.line)
+            select(RecordRow.id, RecordRow.started, ClosingRow.line, *where_stored)
             .join(ClosingRow, ClosingRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
             .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.leaf)
         )
         lines: dict[int, SagaLine] = {}
-        for record, started, sealed in rows:
-            line = await _unsealed(client, sealed, SagaLine)
+        for record, started, sealed, tenant, account, saga, execution in rows:
+            line = await unseal(client, sealed, place_of(_LINE, tenant, account, saga, execution), SagaLine)
             latest = {"state": line.state, "cause": line.cause, "started": EPOCH + timedelta(microseconds=started)}
             lines[record] = lines.get(record, line).model_copy(update=latest)
         return [*lines.values()]
@@ -216,7 +260,7 @@ def records_of(client: Client) -> Records:
 
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
-    """Build a closed saga's ``Closing``: its search terms, and its line and body encoded by the client's codec."""
+    """Build a closed saga's ``Closing``: its search terms, and its line, body and claims in envelopes."""
     labels = {"thread": saga.thread, "build": saga.build, "queue": saga.task_queue.removesuffix(SWARM_QUEUE)}
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
     line = SagaLine(
@@ -227,19 +271,14 @@ async def prepare(client: Client, saga: ClosedSaga) -> Closing:
         cause=saga.cause,
         started=saga.started,
     )
-    return Closing(saga, contents.terms, await _sealed(client, line), await _sealed(client, saga))
-
-
-async def _sealed(client: Client, value: BaseModel) -> bytes:
-    # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
-    converter = client.data_converter
-    payloads = converter.payload_converter.to_payloads([value])
-    encoded = await converter.payload_codec.encode(payloads) if converter.payload_codec else payloads
-    return Payloads(payloads=encoded).SerializeToString()
-
-
-async def _unsealed(client: Client, sealed: bytes, model: type[ModelT]) -> ModelT:
-    return (await client.data_converter.decode(Payloads.FromString(sealed).payloads, [model]))[0]
+    where_stored = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
+    return Closing(
+        saga,
+        contents.terms,
+        line=await seal(client, line, place_of(_LINE, *where_stored)),
+        body=await seal(client, saga, place_of(_BODY, *where_stored)),
+        claims=claims.claims_of(saga, microseconds(saga.decided), envelope_of(client)),
+    )
 
 
 # The activity that appends a saga's entries to the audit log, and writes its record in the same transaction.
@@ -266,22 +305,30 @@ class AuditWriter(Interceptor):
         if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
             # Otherwise anyone who can write to Temporal could pass off a truncated log as a restore, without the key.
             raise ApplicationError("only 'countermand admin restore' declares a restore", non_retryable=True)
-        record = None
-        if closed is not None:
-            steps = tuple([await _in_full(step) for step in closed.steps])
-            # The build of a later revocation says nothing about the saga's calls.
-            build = self.build if closed.state in LASTING else ""
-            of_worker = {"task_queue": activity.info().task_queue, "build": build}
-            closed = closed.model_copy(update={"steps": steps, **of_worker})
-            record = partial(write, await prepare(activity.client(), closed))
-        return await asyncio.to_thread(self._log.append, entries.saga_id, entries.entries, record)
+        return await append_closed(
+            activity.client(), self._log, entries, closed, task_queue=activity.info().task_queue, build=self.build
+        )
 
 
-async def _in_full(step: RecordedStep) -> RecordedStep:
+async def append_closed(
+    client: Client, log: AuditLog, entries: SagaEntries, closed: ClosedSaga | None, *, task_queue: str, build: str
+) -> Receipt:
+    """Append a saga's entries with its record, if it has one. The saga has run on this task queue and build."""
+    record = None
+    if closed is not None:
+        steps = tuple([await _in_full(client, step) for step in closed.steps])
+        # The build of a later revocation says nothing about the saga's calls.
+        of_worker = {"task_queue": task_queue, "build": build if closed.state in LASTING else ""}
+        closed = closed.model_copy(update={"steps": steps, **of_worker})
+        record = partial(write, await prepare(client, closed))
+    return await asyncio.to_thread(log.append, entries.saga_id, entries.entries, record)
+
+
+async def _in_full(client: Client, step: RecordedStep) -> RecordedStep:
     """Fill in a step's ``left_out`` arguments and result from its history, which the record will outlive."""
     if step.left_out is not None:
         # If they are lost, the log still gets its entries, and an undo of this step reports the loss.
         with suppress(ApplicationError):
-            payloads = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+            payloads = await read_left_out(client, step.call, step.tool, step.left_out)
             return step.model_copy(update={**payloads._asdict(), "left_out": None})
     return step

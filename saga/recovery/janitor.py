@@ -1,12 +1,14 @@
 """The janitor finds the sagas whose workflow closed before they ended, and recovers them."""
 
 import asyncio
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from pydantic import Field
 from temporalio import activity, workflow
+from temporalio.api.common.v1 import Payload
 from temporalio.client import (
     Client,
     Schedule,
@@ -28,6 +30,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import SAGA_STATE, if_found
 from countermand.saga.history.restored import was_held, was_stopped
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, quoted, read_execution
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.retries import APPEND, HEARTBEAT_TIMEOUT, RETRY_ACTIVITY, Retry
@@ -165,7 +168,11 @@ class Janitor:
     @workflow.run
     async def run(self, options: SagaOptions) -> Sweep:
         """Sweep the sagas that closed since the last sweep, or all of them."""
-        last = workflow.get_last_completion_result(Sweep) if workflow.has_last_completion_result() else None
+        last = None
+        # If the last result needs a payload key that was removed, this sweep looks at all sagas.
+        with suppress(CountermandError):
+            if workflow.has_last_completion_result():
+                last = workflow.get_last_completion_result(Sweep)
         number = last.number + 1 if last else 1
         full = last is None or number % FULL_SWEEP_EVERY == 0
         done = await workflow.execute_activity(
@@ -273,15 +280,21 @@ async def _was_reset(client: Client, run: WorkflowExecution, execution: str | No
 
 async def resume_append(client: Client, run: WorkflowExecution) -> None:
     """Resubmit the audit appends that a closed run had scheduled. The log ignores entries that it already has."""
+    async for payloads in scheduled_appends(client, run):
+        arguments = await client.data_converter.decode(payloads)
+        with suppress(WorkflowAlreadyStartedError):
+            await client.start_workflow(
+                RETRY_ACTIVITY,
+                Retry(activity=APPEND, args=tuple(arguments)),
+                id=f"{AUDIT}{run.id}",
+                task_queue=run.task_queue,
+                id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
+            )
+
+
+async def scheduled_appends(client: Client, run: WorkflowExecution) -> AsyncIterator[Sequence[Payload]]:
+    """The arguments of each audit append that a run has scheduled."""
     async for event in client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history_events():
         task = event.activity_task_scheduled_event_attributes
         if task.activity_type.name == APPEND:
-            arguments = await client.data_converter.decode(task.input.payloads)
-            with suppress(WorkflowAlreadyStartedError):
-                await client.start_workflow(
-                    RETRY_ACTIVITY,
-                    Retry(activity=APPEND, args=tuple(arguments)),
-                    id=f"{AUDIT}{run.id}",
-                    task_queue=run.task_queue,
-                    id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
-                )
+            yield task.input.payloads

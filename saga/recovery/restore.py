@@ -8,24 +8,36 @@ import asyncio
 import re
 import uuid
 from collections.abc import Collection
-from datetime import UTC, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
+from typing import Any
 
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDConflictPolicy
+from temporalio.service import RPCError
 
+from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.history.requests import SAGA_STATE, StoredData, bounded_gather, if_found, initial_state, owner_in
 from countermand.saga.history.restored import RESTORED, STOPPED, after_backup, for_a_person
-from countermand.saga.history.runs import all_steps, describe_workflow, inherited_options, read_closed, read_execution
+from countermand.saga.history.runs import (
+    ClosedSaga,
+    all_steps,
+    describe_workflow,
+    inherited_options,
+    read_closed,
+    read_execution,
+)
 from countermand.saga.history.steps import RecordedStep, decode
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
 from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, execution_of, saga_id_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, SagaOptions, StepContext
-from countermand.saga.recovery.janitor import LEFT_UNFINISHED
+from countermand.saga.records.store import append_closed, records_of
+from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
 from countermand.saga.recovery.recover import RecoveryAction, decide_recovery, read_snapshot
 from countermand.saga.recovery.sagas import workflows_of
 
@@ -44,6 +56,8 @@ _UNDER_WAY = (
 _NEWS = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
 """Matches the id of a workflow that delivers a late result or a completion, and captures its saga's id."""
 
+_APPEND_ARGUMENTS: list[Any] = [SagaEntries, ClosedSaga | None]
+
 _WORKER_ANSWERS = 3
 """Seconds to wait for a worker to take a test task."""
 
@@ -51,6 +65,8 @@ _LISTED_WITHIN = 1.5
 """Seconds until Temporal lists a workflow that was started just before the backup, or before its parent was stopped."""
 
 _CHECKED_SAGAS = 500
+_CHECKED_AT_START = 20
+"""How many open sagas ``doctor``, and a worker that starts, compare with their records. One that differs is enough."""
 
 
 class Held(Frozen):
@@ -195,7 +211,54 @@ async def _handed_over(
     return steps
 
 
-async def behind_their_records(client: Client) -> list[str]:
+async def append_lost(client: Client, log: AuditLog) -> int:
+    """Append what Temporal still has of the sagas that a restored log lacks, with their records and their claims.
+
+    Returns the number of those sagas. The log ignores entries that it has, so this can be repeated.
+    """
+    runs = [run async for run in client.list_workflows("SagaState IS NOT NULL")]
+    appended: set[str] = set()
+    began = datetime.now(UTC)
+    for run in sorted(runs, key=lambda run: run.start_time):
+        record = await read_closed(client, saga_id_of(run.id))
+        if record is not None and record.state == run.typed_search_attributes.get(SAGA_STATE):
+            continue
+        async for payloads in scheduled_appends(client, run):
+            entries, closed = await client.data_converter.decode(payloads, _APPEND_ARGUMENTS)
+            build = await _build_of(client, run)
+            receipt = await append_closed(client, log, entries, closed, task_queue=run.task_queue, build=build)
+            if receipt.time >= began:
+                appended.add(receipt.saga)
+    return len(appended)
+
+
+async def _build_of(client: Client, run: WorkflowExecution) -> str:
+    described = await client.get_workflow_handle(run.id, run_id=run.run_id).describe()
+    return described.raw_info.versioning_info.deployment_version.build_id
+
+
+# Notices a restore that was not declared.
+
+
+async def check_not_restored(client: Client) -> None:
+    """Raise ``CountermandError`` if the database or Temporal has gone back in time. Call it before workers start.
+
+    A worker would continue the sagas that are open in the backup, or undo them, although they may have committed.
+    """
+    await records_of(client).check_current()
+    try:
+        behind = await behind_their_records(client, limit=_CHECKED_AT_START)
+    except RPCError:
+        # A worker may start before the namespace has its search attributes. Each undo checks its record again.
+        return
+    if behind:
+        raise CountermandError(
+            f"Temporal has gone back in time, since saga {behind[0]} is open there and closed in its record: "
+            f"{DECLARE_RESTORE}"
+        )
+
+
+async def behind_their_records(client: Client, *, limit: int = _CHECKED_SAGAS) -> list[str]:
     """Sagas that are open in Temporal although their record is closed, which only a restore of Temporal explains."""
 
     async def is_behind(run: WorkflowExecution) -> bool:
@@ -206,5 +269,5 @@ async def behind_their_records(client: Client) -> list[str]:
         return now is not None and now.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
 
     query = "ExecutionStatus = 'Running' AND SagaState = 'open'"
-    runs = [run async for run in client.list_workflows(query, limit=_CHECKED_SAGAS)]
+    runs = [run async for run in client.list_workflows(query, limit=limit)]
     return [run.id for run, behind in zip(runs, await bounded_gather(is_behind, runs), strict=True) if behind]

@@ -291,10 +291,11 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     )
 
 
-async def list_saga_ids(client: Client, task_queues: Collection[str] = ()) -> set[str]:
+async def list_saga_ids(client: Client, task_queues: Collection[str] = (), *, limit: int | None = None) -> set[str]:
     """The ids of all sagas within Temporal's retention, or of those on some task queues."""
     chosen = f" AND TaskQueue IN ({', '.join(map(quoted, task_queues))})" if task_queues else ""
-    return {saga_id_of(execution.id) async for execution in client.list_workflows(f"SagaState IS NOT NULL{chosen}")}
+    listed = client.list_workflows(f"SagaState IS NOT NULL{chosen}", limit=limit)
+    return {saga_id_of(execution.id) async for execution in listed}
 
 
 def deciding_run(

@@ -17,7 +17,7 @@ from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.runs import describe_workflow, quoted
 from countermand.saga.history.steps import RecordedStep, failure_message
 from countermand.saga.model.errors import ToolError, ToolMissing
-from countermand.saga.model.ids import AUDIT, NOTIFY
+from countermand.saga.model.ids import AUDIT, HELD, NOTIFY
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.retries import RETRY_ACTIVITY
 from countermand.saga.model.toolset import Toolset, tools_of
@@ -59,6 +59,7 @@ class StuckCause(StrEnum):
     PAYLOAD = "payload"
     NONDETERMINISM = "nondeterminism"
     MISSING_PACK = "missing_pack"
+    RELEASE = "release"
     NO_WORKER = "no_worker"
     UNDELIVERED = "undelivered"
     OTHER = "other"
@@ -69,6 +70,7 @@ _WHAT_TO_DO = {
     StuckCause.NONDETERMINISM: "run a worker of the release that started it, or reset it to a point before the code "
     "differed; if you terminate it, recovery undoes it",
     StuckCause.MISSING_PACK: "load the pack (COUNTERMAND_TOOLS, or install it) and restart the worker; it then resumes",
+    StuckCause.RELEASE: "start a worker of a release that has it, and it resumes; or cancel it, and it is undone",
     StuckCause.NO_WORKER: "start a worker on its task queue; it then resumes",
     StuckCause.UNDELIVERED: "repair what it writes to; it is retried by itself",
     StuckCause.OTHER: "fix the error and restart the worker, and it resumes; or terminate it, and recovery undoes it",
@@ -128,6 +130,9 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
     elif task.HasField("original_scheduled_time") and waited > grace_period:
         cause = StuckCause.NO_WORKER
         detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
+    elif missing := await execution.memo_value(HELD, ""):
+        cause = StuckCause.RELEASE
+        detail = f"it is held, because {missing}"
     elif failing and execution.workflow_type == RETRY_ACTIVITY and execution.id.startswith(_DELIVERIES):
         cause, why = StuckCause.UNDELIVERED, await failure_message(client.data_converter, failing[0].last_failure)
         detail = f"{failing[0].activity_type.name} failed {failing[0].attempt - 1} times: {as_one_line(why)}"
@@ -212,8 +217,15 @@ class StrandedStep(Frozen):
     tool: str
     problem: Text
 
+    @property
+    def line(self) -> str:
+        """The step and its problem in one line."""
+        return f"{self.saga_id} step {self.step_no}, {self.tool}: {self.problem}"
 
-async def stranded_steps(client: Client, task_queues: Collection[str] = ()) -> list[StrandedStep]:
+
+async def stranded_steps(
+    client: Client, task_queues: Collection[str] = (), *, newest: int | None = None
+) -> list[StrandedStep]:
     """The steps in effect that this process's tools could not undo, of the sagas within Temporal's retention.
 
     An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
@@ -221,10 +233,10 @@ async def stranded_steps(client: Client, task_queues: Collection[str] = ()) -> l
     Args:
         client: A client that was connected with the tools.
         task_queues: The task queues of the applications to check; by default all sagas are checked.
+        newest: Check only this many sagas. Temporal lists the running ones first, and then those that have closed last.
     """
-    by_saga = await bounded_gather(
-        lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client, task_queues))
-    )
+    saga_ids = sorted(await list_saga_ids(client, task_queues, limit=newest))
+    by_saga = await bounded_gather(lambda saga_id: _stranded_steps(client, saga_id), saga_ids)
     return [step for steps in by_saga for step in steps]
 
 

@@ -8,7 +8,7 @@ from countermand.cache.values import Context
 from countermand.runtime.worker import plugin_of
 from countermand.testing import until
 
-KEY = "cm:{default/s1}:ctx:2"
+KEY = "cm:{default/s1}:ctx"
 
 
 def context(version: int = 1, *, text: str = "hello", session: str = "s1", tenant: str = "default") -> Context:

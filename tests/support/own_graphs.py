@@ -32,13 +32,19 @@ NAMES_SUBAGENTS = version("langgraph") not in {"1.2.0", "1.2.1", "1.2.2", "1.2.3
 def settings_for(client: Client, folder: Path) -> Settings:
     create_development_key(folder)
     host = client.service_client.config.target_host
-    return Settings(temporal_host=host, namespace=client.namespace, state_folder=folder)
+    return Settings(temporal_host=host, namespace=client.namespace, state_folder=folder, accept_plain_payloads=True)
 
 
 def simulated_settings(folder: Path) -> Settings:
     """The settings of an application without a cache, in a new namespace of the simulated server."""
     create_development_key(folder)
-    return Settings(temporal_host=simulated_host(), namespace=uuid.uuid4().hex, state_folder=folder, redis_url=NO_REDIS)
+    return Settings(
+        temporal_host=simulated_host(),
+        namespace=uuid.uuid4().hex,
+        state_folder=folder,
+        redis_url=NO_REDIS,
+        accept_plain_payloads=True,
+    )
 
 
 class Scripted(BaseChatModel):

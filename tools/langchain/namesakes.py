@@ -28,6 +28,7 @@ class _Name:
 
 
 _names: dict[str, _Name] = {}
+_successors: dict[str, set[str]] = {}
 _lock = threading.Lock()
 
 
@@ -42,6 +43,15 @@ def note(tool: AnyTool) -> None:
         name.declarations += 1
         name.has_effect |= tool.effect is not Effect.READ
         name.alive[options, id(tool)] = tool
+        for former in tool.formerly:
+            _successors.setdefault(former, set()).add(tool.name)
+
+
+def current_name(name: str) -> str:
+    """The name to which a tool was renamed. It is ``name`` itself unless exactly one tool has taken that name over."""
+    with _lock:
+        successors = [*_successors.get(name, ())]
+    return successors[0] if len(successors) == 1 and name not in _names else name
 
 
 def count(name: str) -> int:

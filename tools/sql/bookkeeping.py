@@ -19,6 +19,7 @@ from sqlalchemy.dialects.mysql import LONGTEXT
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, NotSupportedError, ProgrammingError
 
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.storage.schema import Schema
 
 BOOKKEEPING = MetaData()
 
@@ -69,6 +70,8 @@ WAITS = Table(
     Column("until", Double, nullable=False),
 )
 """The calls that wait for other sagas now. Times are Unix seconds; a wrong clock only changes who is served first."""
+
+SCHEMA = Schema("journal", BOOKKEEPING, version=1)
 
 
 # Classifies the errors of databases: SQLSTATEs of PostgreSQL, numbers of MySQL and MariaDB, names of SQLite.

@@ -25,9 +25,10 @@ from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.storage.schema import SchemaMismatch
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.sql.bookkeeping import (
-    BOOKKEEPING,
+    SCHEMA,
     Contention,
     is_conflict,
     is_read_only,
@@ -58,7 +59,8 @@ if TYPE_CHECKING:
 class Database:
     """A SQLite, PostgreSQL or MySQL database. Its tables may belong to any program; their definitions are not changed.
 
-    Three tables are added: ``countermand_journal``, ``countermand_marks`` and ``countermand_waits``.
+    The tables ``countermand_journal``, ``countermand_marks`` and ``countermand_waits`` are added, and one with their
+    version.
 
     Args:
         variable: The environment variable with the database's URL, in SQLAlchemy's form: ``sqlite:///shop.db``,
@@ -181,7 +183,10 @@ class _Pool:
 
     def _create_bookkeeping(self) -> None:
         with self._transaction(writes=True) as dialect:
-            BOOKKEEPING.create_all(dialect.connection)
+            try:
+                SCHEMA.prepare(dialect.connection)
+            except SchemaMismatch as error:
+                raise ToolRefused(f"the database can't be used: {error}") from error
         self._has_bookkeeping = True
 
     @contextmanager

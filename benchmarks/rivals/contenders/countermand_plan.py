@@ -100,7 +100,9 @@ class CountermandDesk:
     async def edit(self, order: str) -> None:
         """Order in a chat, and then edit that message."""
         create_development_key(self._folder)
-        settings = Settings(temporal_host=os.environ["TEMPORAL_HOST"], state_folder=self._folder)
+        settings = Settings(
+            temporal_host=os.environ["TEMPORAL_HOST"], state_folder=self._folder, accept_plain_payloads=True
+        )
         saver, thread = InMemorySaver(), RunnableConfig(configurable={"thread_id": order})
         async with Countermand(call_step, name="rivals", settings=settings) as sagas:
             for said in (order, f"{order}-edited"):

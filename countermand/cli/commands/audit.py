@@ -14,6 +14,7 @@ from countermand.cli.options.sagas import SagaId, temporal_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, Json, print_json, stdout
 from countermand.runtime.audit_log import log_location, salts_location
+from countermand.runtime.embedded.endpoints import supervisor_pid
 from countermand.saga.audit.checks import Verification, read_leaf
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
@@ -25,7 +26,7 @@ from countermand.saga.audit.keys import trust as trust_key
 from countermand.saga.audit.log import HEADS_FILE, Salts, read_heads
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
-from countermand.saga.model.errors import AuditError
+from countermand.saga.model.errors import AuditError, TemporalUnreachable
 from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import final_states
@@ -47,13 +48,20 @@ def verify(
         Path | None, Parameter(name="--head", help="File with published heads, needed to detect a truncated log.")
     ] = None,
     keys: KeysLocation = None,
-    against_temporal: Annotated[bool, Parameter(help="Also compare with the sagas in Temporal.")] = False,
+    against_temporal: Annotated[
+        bool | None,
+        Parameter(help="Report sagas that Temporal has and the log lacks. Default: if it runs, unless --log is given."),
+    ] = None,
     as_json: Json = False,
 ) -> int:
-    """Verify the whole log offline and show all findings.
+    """Verify the whole log, and show all findings. It needs no server.
 
     Example: countermand audit verify --log audit.db --head audit-heads.jsonl --keys audit-keys.json
     """
+    if against_temporal is None:
+        settings = Settings()
+        has_temporal = not settings.embedded or supervisor_pid(settings.state_folder) is not None
+        against_temporal = has_temporal and log is None
     known = interruption.run(_known_to_temporal()) if against_temporal else ()
     checked = check(log, heads=head, keys=keys, temporal=known)
     _print_verification(checked, as_json=as_json)
@@ -193,8 +201,11 @@ def check(
 
 
 async def _known_to_temporal() -> list[tuple[str, SagaState]]:
-    async with temporal_client() as client:
-        return await final_states(client)
+    try:
+        async with temporal_client() as client:
+            return await final_states(client)
+    except TemporalUnreachable as error:
+        raise TemporalUnreachable(f"{error}; or verify only the log, with --no-against-temporal") from error
 
 
 def _log(place: str | None) -> str | Path:

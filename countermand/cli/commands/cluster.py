@@ -17,7 +17,7 @@ from countermand.agents.packs import load_tools
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
-from countermand.cli.options.sagas import By, checked_id, own_queues, temporal_client
+from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
@@ -31,24 +31,24 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.payloads.encryption import EncryptionError, load_cipher
-from countermand.runtime import erasure
+from countermand.runtime import erasure, key_rotation
 from countermand.runtime.audit_log import open_audit_log, open_checkpoints, salts_location
 from countermand.runtime.client import connect
 from countermand.runtime.deployment import activate as activate_build
 from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
-from countermand.runtime.doctor.facts import collect
+from countermand.runtime.doctor.facts import Release, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.servers import temporal_alone
 from countermand.saga.audit.entries import RestoreEntry
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
 from countermand.saga.audit.log import Salts
-from countermand.saga.audit.verify import RESTORES
+from countermand.saga.audit.watermarks import RESTORES
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
-from countermand.saga.recovery.restore import check_no_workers, hold_everything
+from countermand.saga.recovery.restore import append_lost, check_no_workers, hold_everything
 from countermand.saga.recovery.stuck import StrandedStep, stranded_steps
 from countermand.servers.access.users import Role, User, account_named, token_hash
 from countermand.settings import Settings, SettingsInvalid
@@ -212,26 +212,31 @@ def _line(step: StrandedStep) -> str:
 async def restore(*, by: By = None, json_output: Json = False) -> int:
     """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
 
-    It also stops running turns and swarms, and signs the gap in the audit log. It can be repeated.
+    It also stops running turns and swarms, and signs the gap in the audit log. What Temporal still has of the sagas
+    in that gap is appended again. It can be repeated.
 
     Example: countermand admin restore --by grace
     """
     settings, actor = Settings(), f"operator:{checked_id('--by', by or getpass.getuser())}"
-    tools = load_tools(settings.tools)
+    tools = configured_tools(settings)
     async with temporal_alone(settings) if settings.embedded else use_servers(settings) as endpoints:
         client = await connect(endpoints, settings=settings, tools=tools)
         if not settings.embedded:
             await check_no_workers(client, endpoints.task_queue)
-        # First: once anything else is appended to the log, no entry can explain the gap.
-        await asyncio.to_thread(_declare, settings, actor)
+        with closing(open_audit_log(settings)) as log:
+            # First: the log takes nothing else while it has a gap that no entry explains.
+            await asyncio.to_thread(log.append, RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC), actor=actor)])
+            print_progress("Looking for sagas that Temporal has and the log lacks")
+            appended = await append_lost(client, log)
         held = await hold_everything(client)
     changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
     unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
     if json_output:
-        print_json({**held.model_dump(mode="json"), "unlisted": [*unlisted]})
+        print_json({**held.model_dump(mode="json"), "appended": appended, "unlisted": [*unlisted]})
         return 0
     lines = [
         f"The restore is in the audit log. Held for a person: {counted(len(held.sagas), 'saga')}.",
+        f"Appended again from Temporal, with their claims of once_per: {counted(appended, 'saga')}.",
         *(f"  held: {saga_id}" for saga_id in held.sagas),
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
         "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",
@@ -242,9 +247,38 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     return 0
 
 
-def _declare(settings: Settings, actor: str) -> None:
-    with closing(open_audit_log(settings)) as log:
-        log.append(RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC), actor=actor)])
+# ``countermand admin rekey``: let go of an old payload key.
+
+
+@admin.command
+async def rekey(*, json_output: Json = False) -> int:
+    """Encrypt what is stored with the first payload key, so that the others can be removed. Workers may keep running.
+
+    Run it once every process has the new key first. It can be repeated. Temporal's histories can't be changed, so
+    'countermand doctor' says when the last one that needs an old key has expired.
+
+    Exit codes: 0 done; 1 some values could not be read, or an error.
+
+    Example: COUNTERMAND_PAYLOAD_KEY="$NEW $OLD" countermand admin rekey
+    """
+    settings = Settings()
+    async with temporal_client(settings) as client:
+        await schedule_janitor(client, SagaOptions(), task_queue=settings.task_queue)
+        done = await key_rotation.rekey(client, settings, print_progress)
+    if json_output:
+        print_json(done.model_dump(mode="json"))
+    else:
+        stdout().print(
+            f"Encrypted {counted(done.values, 'stored value')} with the key {done.key_id}, and gave "
+            f"{counted(done.workflows, 'workflow')} a new history. 'countermand doctor' says when old keys can go.",
+            soft_wrap=True,
+        )
+    if done.unreadable:
+        raise CommandError(
+            f"{counted(done.unreadable, 'stored value')} could not be read: add the key that 'countermand doctor' "
+            "names; if it names none, they were changed"
+        )
+    return 0
 
 
 # ``countermand doctor``: check the settings, the servers and this machine.
@@ -269,7 +303,7 @@ async def _findings() -> tuple[Finding, ...]:
     try:
         settings = Settings()
         load_cipher(settings.state_folder)
-        load_tools(settings.tools)
+        tools = configured_tools(settings)
         sagas, graph, name = choose_application(settings.graph) if settings.graph else (None, None, "")
     except (SettingsInvalid, EncryptionError, ToolDeclarationError, CommandError) as error:
         # Without them, nothing else can be checked.
@@ -278,7 +312,7 @@ async def _findings() -> tuple[Finding, ...]:
     # On embedded servers, each command serves the graph itself.
     served = sagas.describe(graph, name=name) if sagas and graph and not settings.embedded else None
     async with use_servers(settings, notify=print_progress) as endpoints:
-        return diagnose(await collect(settings, endpoints, served))
+        return diagnose(await collect(settings, endpoints, Release(tools, own_queues(settings), served)))
 
 
 # ``countermand admin forget``: erase a user's data.

@@ -39,10 +39,15 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
     """A client for the configured or embedded servers. Histories refer to tools: by default all packs are loaded."""
     settings = settings or Settings()
     if tools is None:
-        tools = load_tools(settings.tools)
-        tools = Pack(tools, choose_application(settings.graph)[0].tools) if settings.graph else tools
+        tools = configured_tools(settings)
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, settings=settings, tools=tools)
+
+
+def configured_tools(settings: Settings) -> Pack:
+    """The tools of all packs, and those of the settings' graph."""
+    tools = load_tools(settings.tools)
+    return Pack(tools, choose_application(settings.graph)[0].tools) if settings.graph else tools
 
 
 def own_queues(settings: Settings) -> list[str]:

@@ -1,7 +1,7 @@
 """The checks: each judges one fact, and says how to fix it."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from difflib import get_close_matches
 from enum import StrEnum
@@ -9,9 +9,11 @@ from enum import StrEnum
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.runtime.doctor.facts import VARIABLES, Facts, TemporalFacts
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
+from countermand.saga.model.errors import DECLARE_RESTORE
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.saga.storage.envelope import NO_KEY
 from countermand.settings import PREFIX
 
 MAX_CLOCK_DIFFERENCE = timedelta(seconds=30)
@@ -85,6 +87,8 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
     yield _error("temporal", observed, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", observed)
     for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks):
         yield check(temporal)
+    if temporal.stranded is not None:
+        yield _stranded(temporal.stranded)
 
 
 def _tls(temporal: TemporalFacts) -> Finding:
@@ -143,6 +147,13 @@ def _stuck(temporal: TemporalFacts) -> Finding:
     return _error("sagas", observed, "'countermand saga recover --status' lists all")
 
 
+def _stranded(steps: Sequence[str]) -> Finding:
+    if not steps:
+        return _ok("release", "this code can undo the open and the newest sagas")
+    observed = f"this code can't undo {counted(len(steps), 'step')}, such as {steps[0]}"
+    return _error("release", observed, "keep the tool, or declare formerly=; 'countermand upgrade check' lists all")
+
+
 def _rollbacks(temporal: TemporalFacts) -> Finding:
     backlog = temporal.backlog
     if backlog.needs_attention:
@@ -195,7 +206,7 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
         yield _error("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
     elif used and used != facts.payload_keys[0]:
         observed = f"the janitor's schedule is encrypted with the old key {used}"
-        yield _warning("encryption", observed, "run 'countermand admin setup' before you remove that key")
+        yield _warning("encryption", observed, "run 'countermand admin rekey' before you remove that key")
     elif facts.payload_keys:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
     elif not facts.embedded:
@@ -203,6 +214,35 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
         yield _warning(
             "encryption", observed, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/concepts/security.md)"
         )
+
+
+def _old_keys(facts: Facts) -> Iterator[Finding]:
+    """Say whether the keys after the first can be removed, and report a key that was removed too early."""
+    temporal = facts.temporal
+    if isinstance(temporal, str) or temporal.key_use is None or not facts.payload_keys:
+        return
+    use = temporal.key_use
+    current, *older = facts.payload_keys
+    if missing := sorted(use.values.keys() - {NO_KEY, *facts.payload_keys}):
+        unreadable = counted(use.values[missing[0]], "stored value")
+        observed = f"the key {missing[0]}, which is not set here, has encrypted {unreadable}"
+        yield _error("old keys", observed, "add it to COUNTERMAND_PAYLOAD_KEY, and run 'countermand admin rekey'")
+        return
+    old_values = sum(values for key_id, values in use.values.items() if key_id != current)
+    if not (older or old_values):
+        return
+    old = ", ".join(older) or "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"
+    if old_values or use.rotated is None:
+        fix = f"once every process has {current} as its first key, run 'countermand admin rekey'"
+        yield _warning("old keys", f"keep {old}: not everything has been encrypted with {current} yet", fix)
+    elif use.running:
+        observed = f"keep {old}: it may be needed by workflows that still run, such as {use.running[0]}"
+        yield _warning("old keys", observed, "let them end, and then wait for Temporal's retention")
+    elif use.last_closed is not None:
+        until = (use.last_closed + temporal.retention).isoformat(timespec="minutes")
+        yield _warning("old keys", f"keep {old}: histories may need it until {until}", "run this command again then")
+    else:
+        yield _ok("old keys", f"nothing needs {old} any more: remove it")
 
 
 def _audit(facts: Facts) -> Iterator[Finding]:
@@ -216,13 +256,12 @@ def _audit(facts: Facts) -> Iterator[Finding]:
 
 
 def _restore(facts: Facts) -> Iterator[Finding]:
-    fix = "if a backup was restored, stop all workers and run 'countermand admin restore'"
     if facts.lost_heads:
         observed = f"the audit log lacks {counted(facts.lost_heads, 'head')} that it has published"
-        yield _error("restore", observed, f"{fix}; 'countermand audit verify' shows where it differs")
+        yield _error("restore", observed, f"{DECLARE_RESTORE}; 'countermand audit verify' shows where it differs")
     if isinstance(facts.temporal, TemporalFacts) and (behind := facts.temporal.behind_records):
         observed = f"open in Temporal, but closed in the record: {counted(len(behind), 'saga')}, such as {behind[0]}"
-        yield _error("restore", observed, fix)
+        yield _error("restore", observed, DECLARE_RESTORE)
 
 
 def _disk(facts: Facts) -> Iterator[Finding]:
@@ -240,6 +279,7 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _redis,
     _providers,
     _encryption,
+    _old_keys,
     _keys,
     _audit,
     _restore,

@@ -2,9 +2,11 @@
 
 import os
 import shutil
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import ValidationError
 from pydantic_core import PydanticUndefined
@@ -22,31 +24,36 @@ from countermand.agents.packs import load_tools, pack_of
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.turn.served import ServedGraph, queue_of_runs
 from countermand.cache.connection import make_client
-from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
+from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
 from countermand.runtime.client import connect, load_profile
 from countermand.runtime.embedded import Endpoints
 from countermand.runtime.embedded.programs import Program, last_used
+from countermand.runtime.key_rotation import KeyUse, read_key_use
 from countermand.runtime.worker import providers_of, queue_of_provider
-from countermand.saga.audit.database import LogTables, SaltTables, open_database, read_log
+from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA, read_log
 from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
-from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Frozen
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.restore import behind_their_records
-from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflows
+from countermand.saga.recovery.stuck import Backlog, read_backlog, stranded_steps, stuck_workflows
+from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings, without_password
 
 _OTHERS = 0o077
 """The permissions of the group and of all other users."""
 
 _REDIS_TIMEOUT = 2
+
+_CHECKED_FOR_STRANDED = 100
+"""How many sagas are read. ``countermand upgrade check`` reads all."""
 
 
 # Every environment variable that Countermand reads. docs/reference/settings.md is generated from it.
@@ -133,6 +140,8 @@ class TemporalFacts(Frozen):
         stuck: Workflows that make no progress, each with the reason and the fix.
         backlog: What sagas have left unfinished.
         behind_records: Sagas that are open, although their records are closed.
+        stranded: Steps of open and recent sagas that this machine's tools could not undo; None if unknown.
+        key_use: What still needs which payload key; None if the database can't be read.
     """
 
     host: str
@@ -149,6 +158,8 @@ class TemporalFacts(Frozen):
     stuck: tuple[str, ...] = ()
     backlog: Backlog = Backlog()
     behind_records: tuple[str, ...] = ()
+    stranded: tuple[str, ...] | None = None
+    key_use: KeyUse | None = None
 
 
 class RedisFacts(Frozen):
@@ -195,13 +206,21 @@ class Facts(Frozen):
 # Collects the facts: asks the servers, and looks at this machine.
 
 
-async def collect(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None = None) -> Facts:
-    """Gather the facts about the servers, this machine and, if given, a graph that workers should serve."""
+class Release(NamedTuple):
+    """The user's code on this machine: its tools, the task queues of its sagas, and the graph that workers serve."""
+
+    tools: Toolset
+    task_queues: Sequence[str]
+    graph: ServedGraph | None = None
+
+
+async def collect(settings: Settings, endpoints: Endpoints, release: Release) -> Facts:
+    """Gather the facts about the servers, this machine and its code."""
     cipher = load_cipher(settings.state_folder)
     return Facts(
         embedded=endpoints.embedded,
         programs=_programs(settings) if endpoints.embedded else (),
-        temporal=await _temporal(settings, endpoints, graph),
+        temporal=await _temporal(settings, endpoints, release),
         redis=await _redis(endpoints.redis_url),
         state_folder=str(settings.state_folder),
         free_bytes=shutil.disk_usage(_existing(settings.state_folder)).free,
@@ -219,10 +238,10 @@ def _programs(settings: Settings) -> tuple[Program, ...]:
     return tuple(program for server in servers if (program := last_used(settings.state_folder, server)))
 
 
-async def _temporal(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None) -> TemporalFacts | str:
+async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) -> TemporalFacts | str:
     try:
-        client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
-    except TemporalUnreachable as error:
+        client = await connect(endpoints, settings=settings, tools=release.tools)
+    except (TemporalUnreachable, EncryptionError) as error:
         return str(error)
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
     attributes = await client.operator_service.list_search_attributes(
@@ -240,12 +259,28 @@ async def _temporal(settings: Settings, endpoints: Endpoints, graph: ServedGraph
         janitor=await janitor_health(client),
         janitor_key=await _janitor_key(client),
         clock_ahead=await clock_ahead(client),
-        unserved_queues=await _unserved_queues(client, endpoints.task_queue, graph),
+        unserved_queues=await _unserved_queues(client, endpoints.task_queue, release.graph),
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
         behind_records=await _behind_records(client) if registered else (),
+        stranded=await _stranded(client, release) if registered else None,
+        key_use=await _key_use(client, settings),
     )
+
+
+async def _stranded(client: Client, release: Release) -> tuple[str, ...] | None:
+    # Other checks report a database or a key that can't be used.
+    with suppress(AuditError, EncryptionError):
+        steps = await stranded_steps(client, release.task_queues, newest=_CHECKED_FOR_STRANDED)
+        return tuple(step.line for step in steps)
+    return None
+
+
+async def _key_use(client: Client, settings: Settings) -> KeyUse | None:
+    with suppress(AuditError):
+        return await read_key_use(client, settings)
+    return None
 
 
 async def _behind_records(client: Client) -> tuple[str, ...]:
@@ -339,10 +374,10 @@ def _key_files(settings: Settings) -> list[Path]:
 def _audit_problem(settings: Settings) -> str:
     try:
         load_signer(settings.state_folder)
-        for place, tables in ((log_location(settings), LogTables), (salts_location(settings), SaltTables)):
+        for place, schema in ((log_location(settings), LOG_SCHEMA), (salts_location(settings), SALT_SCHEMA)):
             # A worker creates a missing file.
             if isinstance(place, str):
-                open_database(place, tables, create=False).dispose()
+                open_database(place, schema, create=False).dispose()
     except AuditError as error:
         return str(error)
     return ""

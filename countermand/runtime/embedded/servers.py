@@ -18,7 +18,6 @@ from temporalio.api.namespace.v1 import NamespaceConfig
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, UpdateNamespaceRequest
 from temporalio.client import Client
 
-from countermand.cache.values import Cipher
 from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import EmbeddedError, Endpoints, lock_folder, make_folder, write_private
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
@@ -26,6 +25,7 @@ from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.saga.storage.envelope import Cipher
 from countermand.settings import TEST_FOLDER, WORLD_TOKEN, Queues, Settings
 from countermand.telemetry.runtimes import silent_runtime
 

@@ -401,3 +401,55 @@ def test_the_names_are_checked(declare: Any, once_per: list[str], problem: str) 
 
     with pytest.raises(ToolDeclarationError, match=problem):
         declare(once_per=once_per)(refund)
+
+
+# Claims that the database has lost, and renamed tools.
+
+
+@pytest.mark.real_temporal
+@pytest.mark.parametrize("loss", ["deleted", "set back to a claim that was undone"])
+def test_temporal_has_a_copy_of_a_claim_that_the_database_has_lost(
+    sagas: Countermand, desk: Desk, ada: Principal, loss: str
+) -> None:
+    undone = _roll_back(sagas, ada, desk.book, "refund")
+    (earlier,) = _sql(sagas, "SELECT * FROM saga_claims WHERE saga = ?", undone.id)
+    _, first = _commit(sagas, ada, desk.book, "refund")
+    sagas.lookup(first.id)
+    _sql(sagas, "DELETE FROM saga_claims WHERE saga = ?", first.id)
+    if loss != "deleted":
+        _sql(sagas, "INSERT INTO saga_claims VALUES (?, ?, ?, ?, ?)", *earlier)
+
+    _, second = _commit(sagas, ada, desk.book, "refund")
+
+    assert (desk.booked, _repeats(second)) == (["refund"], [True])
+
+
+def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, desk: Desk, ada: Principal) -> None:
+    undone = _roll_back(sagas, ada, desk.book, "refund")
+    _, first = _commit(sagas, ada, desk.book, "refund")
+    sagas.lookup(first.id)
+    _sql(sagas, "UPDATE saga_claims SET saga = ? WHERE saga = ?", undone.id, first.id)
+
+    assert "is not available" in _refusal(sagas, ada, desk.book, "refund")
+    assert desk.booked == ["refund"]
+
+
+def test_a_renamed_tool_keeps_its_actions(sagas: Countermand, ada: Principal) -> None:
+    refunds: list[str] = []
+
+    @compensable(undo=lambda order: refunds.remove(order), once_per="order")
+    def pay_back(order: str) -> str:
+        """Refund an order."""
+        refunds.append(order)
+        return order
+
+    @compensable(undo=lambda order: refunds.remove(order), once_per="order", formerly="pay_back")
+    def refund_order(order: str) -> str:
+        """Refund an order."""
+        refunds.append(order)
+        return order
+
+    _commit(sagas, ada, pay_back, "A-1")
+    result, _ = _commit(sagas, ada, refund_order, "A-1")
+
+    assert (result, refunds) == ("A-1", ["A-1"])

@@ -18,6 +18,7 @@ from langchain_core.messages import AIMessage, AnyMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
+from temporalio.client import Client
 
 from countermand import (
     Conversation,
@@ -33,6 +34,7 @@ from countermand import (
 from countermand.agents import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.stuck import why_stuck
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
 from tests.support.own_graphs import Desk, asks, chain, says
@@ -170,18 +172,37 @@ async def test_an_interrupt_is_answered_without_a_second_effect(sagas: Counterma
     assert desk.made == desk.booked == ["flight", "hotel"]
 
 
-async def test_a_turn_whose_waiting_node_is_gone_does_not_commit(sagas: Countermand, desk: Desk) -> None:
+@pytest.mark.parametrize(("remedy", "booked"), [("release", ["flight", "hotel"]), ("cancel", [])])
+async def test_a_turn_whose_waiting_node_is_gone_is_held(
+    sagas: Countermand, desk: Desk, temporal_local: Client, remedy: str, booked: list[str]
+) -> None:
+    removed: dict[str, Any] = {}
+
     def ask(_state: MessagesState) -> None:
-        # What a release does while the turn waits.
-        del graph.nodes["node1"]
+        if not removed:
+            # What a release does while the turn waits.
+            removed["node1"] = graph.nodes.pop("node1")
         interrupt("Shall I?")
 
     graph = chain(desk.agent("book:flight"), ask, desk.agent("book:hotel"))
     chat = sagas.chat(serve(sagas, graph))
+    saga_id = f"{chat.session}/t1"
 
-    turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True))
+    async def is_held() -> bool:
+        stuck = await why_stuck(await sagas.client(), saga_id, timedelta(minutes=1))
+        return stuck is not None and "the node 'node1', which the graph no longer has" in stuck.line
 
-    assert (turn.ending, desk.made, desk.booked) == ("compensated", ["flight"], [])
+    turn = asyncio.create_task(chat.asay("go"))
+    await decide(sagas, chat, granted=True)
+    await until(is_held)
+    assert desk.booked == ["flight"]
+    if remedy == "release":
+        graph.nodes |= removed
+    else:
+        await temporal_local.get_workflow_handle(saga_id).cancel()
+
+    await turn
+    assert (desk.made.count("flight"), desk.booked) == (1, booked)
 
 
 @pytest.mark.parametrize(("card", "paid"), [("mine", ["mine"]), ("anothers", [])])

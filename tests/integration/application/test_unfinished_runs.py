@@ -426,8 +426,13 @@ def test_a_release_that_renames_the_waiting_node_commits_no_half(
     except CountermandError as raised:
         error = str(raised)
 
-    assert (desk.made[0], desk.booked) == ("flight", booked)
     assert booked or "keep a node" in error
+    # Only the end of a run shows that a graph which a function calls, or a subgraph's breakpoint, was skipped.
+    if not booked and shape not in {"called graph", "subgraph breakpoint"}:
+        assert desk.booked == ["flight"]
+        sagas.wrap(_release(desk, shape, "ask", saver)).invoke(answer, THREAD)
+        booked = ["flight", "hotel"]
+    assert (desk.made[0], desk.booked) == ("flight", booked)
 
 
 def test_an_agent_that_has_finished_after_a_pause_stays_finished_after_the_next(sagas: Countermand, desk: Desk) -> None:

@@ -14,8 +14,8 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 
 from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.values import Undecodable
 from countermand.payloads.encryption import AesGcm
+from countermand.saga.storage.envelope import Undecodable
 from tests.support.own_graphs import chain
 
 CIPHER = AesGcm([os.urandom(32)])

@@ -4,7 +4,8 @@ from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import CacheCounters, Encoding
+from countermand.cache.values import CacheCounters
+from countermand.saga.storage.envelope import Envelope
 from tests.support.contexts import KEY, context
 
 
@@ -150,7 +151,7 @@ async def test_a_large_context_is_compressed(cache: ContextCache, other_worker: 
 
 
 async def test_a_context_over_the_limit_is_not_sent(connection: Connection, raw: Redis) -> None:
-    cache = ContextCache(connection, encoding=Encoding(max_bytes=1000))
+    cache = ContextCache(connection, envelope=Envelope(max_bytes=1000))
     large = context(text="x" * 1000)
     assert not await cache.put(large.ref, large)
     assert cache.counters() == CacheCounters(too_large=1)
@@ -159,26 +160,26 @@ async def test_a_context_over_the_limit_is_not_sent(connection: Connection, raw:
 
 async def test_a_context_exactly_at_the_size_limit_is_stored(connection: Connection) -> None:
     base = context(text="x" * 1000)
-    encoding = Encoding(max_bytes=32 + len(base.canonical))
-    assert await ContextCache(connection, encoding=encoding).put(base.ref, base)
-    assert await ContextCache(connection, encoding=encoding).get(base.ref) == base
+    envelope = Envelope(max_bytes=len(base.canonical))
+    assert await ContextCache(connection, envelope=envelope).put(base.ref, base)
+    assert await ContextCache(connection, envelope=envelope).get(base.ref) == base
 
 
 @pytest.mark.parametrize("text", ["a secret", "a secret " * 10_000], ids=["small", "compressed"])
 async def test_with_a_cipher_nothing_is_stored_in_plain_text(connection: Connection, raw: Redis, text: str) -> None:
-    encoding = Encoding(cipher=Fernet(Fernet.generate_key()))
+    envelope = Envelope(cipher=Fernet(Fernet.generate_key()))
     base = context(text=text)
-    await ContextCache(connection, encoding=encoding).put(base.ref, base)
+    await ContextCache(connection, envelope=envelope).put(base.ref, base)
     stored = await raw.get(KEY)
     assert isinstance(stored, bytes)
     assert b"secret" not in stored
     assert bytes.fromhex(base.digest) not in stored
-    assert await ContextCache(connection, encoding=encoding).get(base.ref) == base
+    assert await ContextCache(connection, envelope=envelope).get(base.ref) == base
 
 
 async def test_a_value_encrypted_with_another_key_is_a_miss(connection: Connection) -> None:
     base = context()
-    await ContextCache(connection, encoding=Encoding(cipher=Fernet(Fernet.generate_key()))).put(base.ref, base)
-    other = ContextCache(connection, encoding=Encoding(cipher=Fernet(Fernet.generate_key())))
+    await ContextCache(connection, envelope=Envelope(cipher=Fernet(Fernet.generate_key()))).put(base.ref, base)
+    other = ContextCache(connection, envelope=Envelope(cipher=Fernet(Fernet.generate_key())))
     assert await other.get(base.ref) is None
     assert other.counters() == CacheCounters(poisoned=1)

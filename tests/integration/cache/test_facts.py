@@ -15,7 +15,7 @@ from countermand.saga.model.types import JsonObject
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import RedisServer
 
-KEY = "cm:{default/s1}:facts:2"
+KEY = "cm:{default/s1}:facts"
 
 Mcp = Client[FastMCPTransport]
 
@@ -77,7 +77,7 @@ async def test_facts_that_were_tampered_with_are_not_read(cache: ContextCache, r
     await cache.put_facts(facts())
     stored = await raw.get(KEY)
     assert isinstance(stored, bytes)
-    await raw.set(KEY, stored.replace(b"Bonn", b"Rome"))
+    await raw.set(KEY, stored[:-20] + bytes(20))
     assert await cache.facts("s1") is None
     assert cache.counters().poisoned == 1
 

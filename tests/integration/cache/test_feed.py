@@ -8,10 +8,11 @@ from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
-from countermand.cache.values import Encoding, FeedEvent, FeedLost
+from countermand.cache.values import FeedEvent, FeedLost
+from countermand.saga.storage.envelope import Envelope
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 
-KEY = "cm:{default/s1}:feed:1"
+KEY = "cm:{default/s1}:feed"
 
 
 async def take(count: int, tail: AsyncGenerator[FeedEvent | FeedLost]) -> list[FeedEvent | FeedLost]:
@@ -123,7 +124,7 @@ async def test_an_event_over_the_limit_is_not_sent(feed: Feed, raw: Redis) -> No
 
 
 async def test_with_a_cipher_no_event_is_stored_in_plain_text(connection: Connection, raw: Redis) -> None:
-    feed = Feed(connection, encoding=Encoding(cipher=Fernet(Fernet.generate_key())))
+    feed = Feed(connection, envelope=Envelope(cipher=Fernet(Fernet.generate_key())))
     await feed.append("s1", "step", {"n": "secret"})
     assert "secret" not in str(await raw.xrange(KEY))
     assert await read(feed) == ["secret"]

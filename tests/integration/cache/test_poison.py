@@ -1,45 +1,48 @@
 """Invalid values in Redis: each is a counted miss, and a valid value replaces it."""
 
-import hashlib
 import pickle
-import zlib
 
 import pytest
 from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import CacheCounters, Encoding
+from countermand.cache.values import CacheCounters
+from countermand.saga.storage.envelope import Envelope, Place
 from tests.support.contexts import KEY, context
 
 GOOD = context()
 MIB = 2**20
 
 
-def stored(plain: bytes, *, version: int = 1, digest: bytes | None = None, marker: bytes = b"j") -> bytes:
-    body = (digest or hashlib.sha256(plain).digest()) + plain
-    return b"%d\n%s" % (version, marker + (zlib.compress(body) if marker == b"z" else body))
+def stored(plain: bytes, *, version: int = 1, tenant: str = "default", session: str = "s1", kind: str = "ctx") -> bytes:
+    return b"%d\n%s" % (version, Envelope().seal(plain, Place(tenant, kind, (session, version))))
 
 
 POISON = {
-    "a wrong digest": stored(GOOD.canonical.replace(b"hello", b"hallo"), digest=bytes.fromhex(GOOD.digest)),
+    "a changed byte": stored(GOOD.canonical)[:-20] + bytes(20),
     "a wrong model": stored(b'{"messages":"all of them"}'),
     "not JSON": stored(b"\xff\xfe"),
     "JSON nested too deep": stored(b"[" * 100_000 + b"]" * 100_000),
     "another schema version": stored(GOOD.canonical.replace(b'"schema_version":1', b'"schema_version":2')),
-    "another tenant's context": stored(context(tenant="other").canonical),
-    "another session's context": stored(context(session="s2").canonical),
-    "a version that its context does not have": stored(GOOD.canonical, version=9_000_000_000_000_000),
+    "another tenant's context": stored(context(tenant="other").canonical, tenant="other"),
+    "another session's context": stored(context(session="s2").canonical, session="s2"),
+    "another kind of value": stored(GOOD.canonical, kind="facts"),
+    "a version that its context does not have": b"9000000000000000" + stored(GOOD.canonical)[1:],
     "a version with too many digits": b"1" * 5000 + b"\nj",
     "pickle bytes": pickle.dumps({"messages": []}),
-    "no version": b"j" + GOOD.canonical,
+    "no version": stored(GOOD.canonical)[2:],
     "a version in other digits": "\N{ARABIC-INDIC DIGIT ONE}\n".encode() + stored(GOOD.canonical)[2:],
-    "an unknown marker": stored(GOOD.canonical, marker=b"q"),
-    "truncated zlib": stored(GOOD.canonical, marker=b"z")[:-5],
-    "not zlib": b"1\nzzzzzz",
-    "a zlib bomb": stored(b" " * (16 * MIB), marker=b"z"),
+    "no envelope": b"1\n" + GOOD.canonical,
+    "a cut-off envelope": stored(GOOD.canonical)[:-5],
+    "a zlib bomb": stored(b" " * (16 * MIB)),
     "only a version": b"1\n",
 }
+
+
+async def test_the_poison_is_made_from_values_that_are_read(cache: ContextCache, raw: Redis) -> None:
+    await raw.set(KEY, stored(GOOD.canonical))
+    assert await cache.get(GOOD.ref) == GOOD
 
 
 @pytest.mark.parametrize("value", POISON.values(), ids=POISON.keys())
@@ -86,6 +89,6 @@ async def test_a_put_replaces_a_key_of_another_type(
 async def test_a_value_over_the_readers_size_limit_is_a_miss(connection: Connection) -> None:
     large = context(text="x" * 3000)
     await ContextCache(connection).put(large.ref, large)
-    small = ContextCache(connection, encoding=Encoding(max_bytes=2000))
+    small = ContextCache(connection, envelope=Envelope(max_bytes=2000))
     assert await small.get(large.ref) is None
     assert small.counters() == CacheCounters(poisoned=1)

@@ -27,7 +27,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError
 from typing_extensions import override
 
-from countermand import Countermand, SagaReport
+from countermand import Countermand, IncompatibleRelease, SagaReport
 from countermand.agents.calls.approvals import is_approval, is_in_words
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
@@ -312,6 +312,9 @@ class InProcessUser:
                 f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
             )
             result, error = self._process.invoke(given, config, self._attend_inbox)
+            if isinstance(error, IncompatibleRelease):
+                self._take_release_back()
+                result, error = self._process.invoke(given, config, self._attend_inbox)
             config = self._thread
             if (writes := self._process.surviving_writes) is not None:
                 dead = self._process
@@ -402,6 +405,11 @@ class InProcessUser:
             self.has_changed_program = True
             self._world.trace.append(f"a release renames node {self._renamed}")
             self._start_process(self._process.saver)
+
+    def _take_release_back(self) -> None:
+        self._renamed = None
+        self._world.trace.append("the run is held, and the release is taken back")
+        self._start_process(self._process.saver)
 
     def _update_state(self) -> None:
         """Update the state as the node before the paused one, so that the paused one comes next again."""

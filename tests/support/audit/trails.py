@@ -83,6 +83,11 @@ class Trail:
         with closing(AuditLog.in_folder(self.folder)) as log:
             return log.append(saga_id, entries)
 
+    def append_elsewhere(self, saga_id: str, entries: list[Entry]) -> Receipt:
+        """Append as a new machine does, which has no watermark to notice a restore by."""
+        shutil.rmtree(self.folder / "audit-watermarks")
+        return self.append(saga_id, entries)
+
     def tamper(self, *statements: str) -> None:
         """Change the database directly."""
         connection = sqlite3.connect(self.path)

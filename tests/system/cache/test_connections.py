@@ -123,7 +123,7 @@ async def test_sentinel_resolves_the_master(program: str, redis: RedisServer, tm
         async with Connection(f"redis+sentinel://{hosts}/orders/3", PATIENT) as connection:
             await check_cache_and_feed(connection)
     async with Redis(port=redis.port, db=3) as third:
-        assert await third.exists("cm:{default/s1}:ctx:2") == 1
+        assert await third.exists("cm:{default/s1}:ctx") == 1
 
 
 SLOTS = (range(5461), range(5461, 10923), range(10923, 16384))

@@ -42,6 +42,7 @@ async def commands(temporal_local: Client, providers: WorldUnderTest, tmp_path: 
             config["plugins"] = [CountermandPlugin(DEMO, cache=ContextCache(redis), feed=Feed(redis), audit=log)]
             variables = {
                 "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
+                "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
                 "COUNTERMAND_NAMESPACE": temporal_local.namespace,
                 "COUNTERMAND_TASK_QUEUE": queue,
                 "COUNTERMAND_REDIS_URL": valkey.url,

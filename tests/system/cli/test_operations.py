@@ -20,6 +20,7 @@ async def countermand(client: Client, world: str, *arguments: str) -> tuple[int,
     """Run a command against a server; returns its exit code, output and errors."""
     configured = {
         "COUNTERMAND_TEMPORAL_HOST": client.service_client.config.target_host,
+        "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
         "COUNTERMAND_NAMESPACE": client.namespace,
         "COUNTERMAND_TASK_QUEUE": client.namespace,
         "COUNTERMAND_WORLD_URL": world,

@@ -45,6 +45,7 @@ class Sagas:
         client = self.env.client
         settings = {
             "COUNTERMAND_TEMPORAL_HOST": client.service_client.config.target_host,
+            "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
             "COUNTERMAND_NAMESPACE": client.namespace,
             "COUNTERMAND_TASK_QUEUE": self.env.task_queue,
             "COUNTERMAND_WORLD_URL": self.env.world.url,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.testing.servers import servers_group, until
+from countermand.testing.servers import servers_group
 from tests.support.commands import Commands
 
 APP = '''
@@ -155,11 +155,8 @@ async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(
 ) -> None:
     commands = restored(after_trip, tmp_path, "temporal.db")
 
-    async def needs_attention() -> bool:
-        return await states(commands) == ["needs_attention"]
+    refused = await commands.run("saga", "list")
 
-    async with commands.up():
-        assert "open in Temporal, but closed in the record: 1 saga" in (await commands.run("doctor")).out
-        async with serving(commands):
-            await until(needs_attention)
+    assert refused.code == 1
+    assert "Temporal has gone back in time" in refused.err
     assert booked(tmp_path) == BOOKED

@@ -24,11 +24,11 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
-from countermand.cache.values import Encoding
 from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
+from countermand.saga.storage.envelope import Envelope, Place
 from countermand.servers.access.users import token_hash
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
@@ -156,17 +156,25 @@ async def redis_keys(url: str) -> dict[str, bytes]:
 
 
 async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
-    """All checkpoints, decrypted. Raises for one that is not encrypted, which its compression would hide."""
-    encoding = Encoding(cipher=load_cipher(folder))
-    assert encoding.cipher is not None
+    """All checkpoints, decrypted. Raises for one that is not encrypted, which no search would reveal."""
+    envelope = Envelope(cipher=load_cipher(folder))
+    assert envelope.cipher is not None
     with closing(sqlite3.connect(folder / "checkpoints.db")) as database:
-        rows = database.execute("SELECT body FROM thread_checkpoints UNION ALL SELECT body FROM thread_writes")
-        in_database = [encoding.decode(body) for (body,) in rows]
+        saved = database.execute("SELECT body, checkpoint, namespace, thread FROM thread_checkpoints").fetchall()
+        writes = database.execute("SELECT body, checkpoint, namespace, path, place, task, thread FROM thread_writes")
+        in_database = [
+            envelope.open(body, Place("", kind, tuple(key)))
+            for kind, rows in (("checkpoint", saved), ("task's write", writes))
+            for body, *key in rows
+        ]
+    snapshots: list[Any] = []
     async with Redis.from_url(redis_url) as redis:
-        keys: list[bytes] = [key async for key in redis.scan_iter("*:checkpoint:*")]
-        entries: list[Any] = [await redis.get(key) for key in keys]
-    # An entry has its version, and then a digest of 32 bytes and the snapshot.
-    snapshots = [json.loads(encoding.decode(entry.partition(b"\n")[2])[32:]) for entry in entries]
+        keys: list[bytes] = [key async for key in redis.scan_iter("*:checkpoint")]
+        for key in keys:
+            tenant, session = key.decode().removeprefix("cm:{").removesuffix("}:checkpoint").split("/")
+            entry: Any = await redis.get(key)
+            version, _, sealed = entry.partition(b"\n")
+            snapshots.append(json.loads(envelope.open(sealed, Place(tenant, "checkpoint", (session, int(version))))))
     return {"database": b"".join(in_database), "redis": b"".join(base64.b64decode(one["data"]) for one in snapshots)}
 
 

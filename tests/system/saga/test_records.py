@@ -3,11 +3,13 @@
 from collections.abc import AsyncGenerator, Generator
 
 import pytest
-from sqlalchemy import Engine, delete
+from sqlalchemy import Engine, create_engine, delete
 
-from countermand.saga.audit.database import LogTables, open_database, writing
+from countermand.saga.audit.database import LOG_SCHEMA, LogTables
+from countermand.saga.storage.database import open_database, writing
 from tests.integration.saga.records.test_store import *  # noqa: F403 - the same tests, with another engine
 from tests.support.servers.postgres import USER, serve_postgresql
+from tests.unit.saga.storage.test_schema import assert_migrations_lead_to_the_tables
 
 
 @pytest.fixture(scope="module")
@@ -18,9 +20,19 @@ async def port() -> AsyncGenerator[int]:
 
 @pytest.fixture
 def engine(port: int) -> Generator[Engine]:
-    engine = open_database(f"postgresql+psycopg://{USER}@127.0.0.1:{port}/postgres", LogTables, create=True)
+    engine = open_database(f"postgresql+psycopg://{USER}@127.0.0.1:{port}/postgres", LOG_SCHEMA, create=True)
     yield engine
     with writing(engine) as connection:
         for table in LogTables.metadata.sorted_tables:
             connection.execute(delete(table))
     engine.dispose()
+
+
+def test_the_migrations_lead_to_the_tables_in_the_code(port: int) -> None:
+    url = f"postgresql+psycopg://{USER}@127.0.0.1:{port}"
+    engine = create_engine(f"{url}/postgres", isolation_level="AUTOCOMMIT")
+    with engine.connect() as connection:
+        connection.exec_driver_sql("CREATE DATABASE migrated")
+    engine.dispose()
+
+    assert_migrations_lead_to_the_tables(f"{url}/migrated")

@@ -169,7 +169,7 @@ def test_a_file_that_is_not_a_log_is_a_one_line_error(embedded: Trail, read_outp
     assert run(["audit", "verify", "--log", str(embedded.folder / "audit-salts.db")]) == 1
     first, second = read_output()[1].splitlines()
     assert "file is not a database" in first
-    assert "cannot be read as an audit log: no such table" in second
+    assert "cannot be read: no such table" in second
 
 
 def test_an_empty_log_verifies_and_exports_nothing(

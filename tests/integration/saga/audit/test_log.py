@@ -8,10 +8,11 @@ import pytest
 from pydantic import ValidationError
 
 from countermand.saga.audit.chain import range_hash, sha256
-from countermand.saga.audit.database import SaltTables, open_database, read_log
+from countermand.saga.audit.database import SALT_SCHEMA, read_log
 from countermand.saga.audit.keys import create_development_key, load_signer
 from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog, Salts, read_heads
 from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.database import open_database
 from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency
 from tests.support.audit.trails import Trail, done_by_hand, order
 from tests.support.servers.redis_servers import free_port
@@ -22,7 +23,7 @@ def test_workers_that_start_at_once_can_all_open_the_database(tmp_path: Path) ->
 
     def open_and_close(number: int) -> None:
         barrier.wait()
-        open_database(tmp_path / str(number) / SALTS_FILE, SaltTables, create=True).dispose()
+        open_database(tmp_path / str(number) / SALTS_FILE, SALT_SCHEMA, create=True).dispose()
 
     with ThreadPoolExecutor(barrier.parties) as workers:
         for number in range(20):

@@ -13,8 +13,8 @@ from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
-from countermand.saga.audit.checks import FindingKind
-from countermand.saga.audit.database import LogTables
+from countermand.saga.audit.checks import FindingKind, check_records
+from countermand.saga.audit.database import SEALED_RECORDS, LogTables
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
@@ -24,8 +24,10 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
+from countermand.saga.records.sealing import envelope_of
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
+from countermand.saga.storage.rekeying import SealedColumns
 from tests.support.audit.trails import Trail
 
 NOW = datetime.now(UTC)
@@ -108,6 +110,26 @@ async def test_the_later_closing_is_true_whichever_arrives_first(client: Client,
     assert [(count.state, count.sagas) for count in await records.counts(ACME)] == [(SagaState.COMPENSATED, 1)]
 
 
+async def test_a_record_gets_a_new_key_and_keeps_its_signature(client: Client, log: AuditLog) -> None:
+    def with_keys(*keys: bytes) -> Client:
+        return Client(client.service_client, data_converter=data_converter(AesGcm(keys)))
+
+    old, new = os.urandom(32), os.urandom(32)
+    records = await records_with(with_keys(old), log, booking("a"))
+    await records_with(client, log, booking("of an unknown key", ACME))
+    columns = SealedColumns(log.engine, SEALED_RECORDS)
+    with pytest.raises(AuditError, match="needs the key"):
+        await records.find(with_keys(new), "a")
+
+    batches = [*columns.rekey(envelope_of(with_keys(new, old)))]
+
+    assert batches == [(1, 1), (1, 1)]
+    assert columns.count_by_key()[AesGcm([new]).key_ids[0]] == 2
+    assert await records.find(with_keys(new), "a") == booking("a")
+    with log.engine.connect() as connection:
+        assert [*check_records(connection, log.trusted_keys())] == []
+
+
 async def test_expired_and_erased_records_leave_no_row(client: Client, log: AuditLog, tmp_path: Path) -> None:
     records = await records_with(client, log, booking("old", days_ago=181), booking("new", days_ago=179))
 
@@ -137,7 +159,8 @@ async def test_a_saga_that_closes_again_after_its_erasure_verifies(
         "UPDATE saga_closings SET line = 'text' WHERE leaf = 1",
         "UPDATE saga_closings SET decided = decided * 2 WHERE leaf = 0",
         "UPDATE saga_closings SET record = 1 WHERE leaf = 2",
-        "INSERT INTO saga_closings SELECT 9, record, decided, state, nonce, line, body FROM saga_closings LIMIT 1",
+        "INSERT INTO saga_closings SELECT 9, record, decided, state, nonce, indexed, line, body FROM saga_closings"
+        " LIMIT 1",
         "DELETE FROM saga_closings WHERE leaf = 1",
         "DELETE FROM saga_closings WHERE leaf < 2",
         "UPDATE saga_records SET account = 'eve' WHERE saga = 'a'",

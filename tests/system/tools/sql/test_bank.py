@@ -56,6 +56,7 @@ async def workers(temporal_local: Client, other: OtherProgram, tmp_path: Path) -
     other.run(SCHEMA + "".join(f"INSERT INTO accounts VALUES ({no}, {OPENING});\n" for no in (*ACCOUNTS, STOCK)))  # noqa: S608
     environment = {
         "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
+        "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
         "COUNTERMAND_NAMESPACE": temporal_local.namespace,
         "COUNTERMAND_TOOLS": "tests.support.sql.bank:TOOLS",
         "PYTHONPATH": str(Path(__file__).parents[4]),

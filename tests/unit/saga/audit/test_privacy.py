@@ -34,7 +34,7 @@ def stored_args(trail: Trail) -> str:
 
 
 def bytes_of(folder: Path) -> bytes:
-    return b"".join(path.read_bytes() for path in folder.iterdir())
+    return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
 
 
 def test_no_file_of_the_log_holds_a_secret_or_a_digest_that_could_be_guessed(trail: Trail) -> None:

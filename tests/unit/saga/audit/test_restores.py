@@ -3,6 +3,7 @@
 import shutil
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from temporalio.exceptions import ApplicationError
@@ -13,6 +14,7 @@ from countermand.saga.audit.entries import RestoreEntry, SagaEntries
 from countermand.saga.audit.keys import KEY_FILE, KEYRING_FILE, create_development_key
 from countermand.saga.audit.log import HEADS_FILE, AuditLog, read_heads
 from countermand.saga.audit.verify import RESTORES, unexplained_heads
+from countermand.saga.model.errors import LogBehind
 from countermand.saga.records.store import AuditWriter
 from tests.support.audit.trails import Trail, order
 
@@ -70,10 +72,28 @@ def test_it_does_not_excuse_a_change_in_the_backup(trail: Trail) -> None:
 
 def test_it_does_not_excuse_a_fork_before_it(trail: Trail) -> None:
     lose(trail, "a")
-    trail.append("b", order("b"))
+    trail.append_elsewhere("b", order("b"))
     declare(trail)
 
     assert kinds(trail) == {FindingKind.FORK}
+
+
+def test_a_log_that_has_gone_back_takes_nothing_until_each_restore_is_declared(trail: Trail) -> None:
+    for lost in ("a", "b"):
+        lose(trail, lost)
+        with pytest.raises(LogBehind, match="countermand admin restore"):
+            trail.append(f"after {lost}", order(lost))
+        declare(trail)
+        trail.append(f"after {lost}", order(lost))
+
+    assert kinds(trail) == set()
+
+
+def test_the_watermark_of_another_log_says_nothing(trail: Trail, tmp_path: Path) -> None:
+    for saga_id in ("a", "b"):
+        with closing(AuditLog.in_folder(trail.folder, database=str(tmp_path / "other.db"))) as other:
+            assert other.append(saga_id, order(saga_id)).n == 1
+        assert trail.append(saga_id, order(saga_id)).n == 1
 
 
 def test_it_excuses_nothing_without_the_key(trail: Trail) -> None:

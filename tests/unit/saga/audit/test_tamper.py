@@ -223,7 +223,7 @@ def test_a_log_that_grew_again_after_a_restore_is_a_fork(trail: Trail, tmp_path:
     shutil.copy(trail.path, backup)
     trail.append("later", order("later"))
     shutil.copy(backup, trail.path)
-    trail.append("instead", order("instead"))
+    trail.append_elsewhere("instead", order("instead"))
     assert locate(trail.verify(with_heads=True).findings) == [(FindingKind.FORK, "head of size 12")]
 
 

@@ -1,0 +1,46 @@
+"""Lets a run continue after a release, or holds it.
+
+Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
+to run, and end without an error, and without the hotel. Or the release removes ``book_flight``, so that nothing could
+undo the flight. In both cases the run is not resumed. Its saga stays open for a release that has the node and the tool.
+"""
+
+from langchain_core.runnables import RunnableConfig
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.graph_tools import GraphTools
+from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.transaction import KEEP_NODES
+from countermand.agents.graphs.threads import Thread
+from countermand.saga.model.errors import IncompatibleRelease
+from countermand.tools.langchain import namesakes
+
+
+async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tools: GraphTools, caller: Caller) -> None:
+    """Raise ``IncompatibleRelease`` if this code lacks a node that a checkpoint waits for, or a tool of its run.
+
+    Args:
+        thread: The run's thread, with the graph as this code defines it.
+        at: The checkpoint from which the run would continue.
+        memo: The calls that the run has made, or waits to make.
+        tools: Those of the graph.
+        caller: Uses the checkpointer.
+    """
+    if nodes := await thread.missing_nodes(thread.graph, at, caller):
+        raise IncompatibleRelease(
+            f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
+            f"resumed: {KEEP_NODES}"
+        )
+    for call in memo.entries:
+        is_needed = call.shared and not call.superseded and (call.done or call.question is not None)
+        if is_needed and not tools.is_known(namesakes.current_name(call.tool)):
+            raise IncompatibleRelease(
+                f"the run depends on the tool {call.tool!r}, which this process has not declared, so it was not "
+                f"resumed: declare it when the process starts, or give its successor formerly={call.tool!r}"
+            )
+
+
+def follow_renames(memo: CallMemo) -> None:
+    """Give a run's earlier calls the current names of their tools, so that a node which runs again finds them."""
+    for call in memo.entries:
+        call.tool = namesakes.current_name(call.tool)

@@ -1,0 +1,218 @@
+"""Retires a payload key.
+
+Three things need an old key, and each lets go of it in another way:
+
+- Values in SQL get the new key.
+- The workflows that never close, locks and conversations, continue with a new history.
+- All other histories can't be changed, and expire. ``rekey`` notes its time, the *rotation*. A workflow that has
+  started after it has only the new key, so the old one can go when no earlier workflow is left.
+
+Redis needs nothing: a value that can't be read is a miss.
+"""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from sqlalchemy import Engine, delete, insert, select
+from temporalio.client import Client, WorkflowExecution, WorkflowHandle
+
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.cache.checkpoints import CHECKPOINT_SCHEMA, SEALED_CHECKPOINTS
+from countermand.payloads.encryption import KEY_VARIABLE, AesGcm, EncryptionError, key_id_of
+from countermand.runtime.audit_log import checkpoints_location, log_location
+from countermand.saga.audit.database import LOG_SCHEMA, SEALED_RECORDS, RotationRow
+from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.locks.service import SHARDS, LockService
+from countermand.saga.model.errors import AuditError
+from countermand.saga.model.types import Frozen
+from countermand.saga.records.sealing import envelope_of
+from countermand.saga.storage.database import open_database, reading, writing
+from countermand.saga.storage.envelope import Envelope, Place, Undecodable, key_id_in
+from countermand.saga.storage.rekeying import SealedColumns
+from countermand.settings import Settings
+
+_RENEWED_WITHIN = 10
+"""Seconds for which a worker that starts waits for the locks' new histories."""
+
+_SHOWN = 3
+_PROGRESS_EVERY = 50
+"""Batches of values."""
+
+
+class Rekeyed(Frozen):
+    """What ``rekey`` has done.
+
+    Attributes:
+        key_id: The key that now encrypts.
+        values: The values in SQL that have got it.
+        unreadable: Those that need a key which is not set, or were changed.
+        workflows: The workflows that were told to continue with a new history.
+    """
+
+    key_id: str
+    values: int
+    unreadable: int
+    workflows: int
+
+
+class KeyUse(Frozen):
+    """What still needs which key.
+
+    Attributes:
+        values: By a key's id, how many values in SQL need it.
+        rotated: Since when all processes encrypt with the current key; None until ``rekey`` has run.
+        running: Some of the workflows from before then that have not closed.
+        last_closed: When the last of the others closed; None if all have expired.
+    """
+
+    values: dict[str, int]
+    rotated: datetime | None = None
+    running: tuple[str, ...] = ()
+    last_closed: datetime | None = None
+
+
+async def rekey(client: Client, settings: Settings, progress: Callable[[str], None]) -> Rekeyed:
+    """Give everything that can be changed the client's first key. It can be interrupted and repeated.
+
+    Raises:
+        EncryptionError: There is no key.
+        AuditError: A database is unavailable.
+    """
+    envelope = envelope_of(client)
+    if envelope.cipher is None:
+        raise EncryptionError(f"there is no key to encrypt with: set {KEY_VARIABLE}")
+    with _sealed_columns(settings) as (records, *others):
+        rotated = await asyncio.to_thread(_read_rotation, records.engine, envelope)
+        values, unreadable = await asyncio.to_thread(_rekey_values, [records, *others], envelope, progress)
+        if rotated is None or values:
+            # A value with an old key shows that some process was still using that key after the last rotation.
+            rotated = datetime.now(UTC)
+            await asyncio.to_thread(_write_rotation, records.engine, envelope, rotated)
+    progress("Giving locks and conversations new histories")
+    workflows = await _renew_histories(client, started_before=rotated)
+    return Rekeyed(key_id=key_id_in(envelope.header), values=values, unreadable=unreadable, workflows=workflows)
+
+
+async def read_key_use(client: Client, settings: Settings) -> KeyUse:
+    """Find out what still needs which key. Raises ``AuditError`` if a database is unavailable."""
+    values = Counter[str]()
+    with _sealed_columns(settings) as databases:
+        for database in databases:
+            values += await asyncio.to_thread(database.count_by_key)
+        rotated = await asyncio.to_thread(_read_rotation, databases[0].engine, envelope_of(client))
+    if rotated is None:
+        return KeyUse(values=values)
+    earlier = f"StartTime < '{rotated.isoformat()}'"
+    running = client.list_workflows(f"{earlier} AND ExecutionStatus = 'Running'", limit=_SHOWN)
+    closed = client.list_workflows(f"{earlier} AND ExecutionStatus != 'Running'", limit=_SHOWN)
+    return KeyUse(
+        values=values,
+        rotated=rotated,
+        running=tuple([run.id async for run in running]),
+        # Temporal lists the workflow that has closed last first.
+        last_closed=max([run.close_time or run.start_time async for run in closed], default=None),
+    )
+
+
+async def renew_old_locks(client: Client, cipher: AesGcm) -> None:
+    """Give a new history to each lock workflow that began under another key than the first.
+
+    Workers do this when they start, because a rotation without ``rekey`` would otherwise stop every call with a lock.
+    """
+    runs = [run for shard in SHARDS if (run := await if_found(_old_run_of(client, shard, cipher.key_ids[0])))]
+    try:
+        await asyncio.wait_for(_renew_locks(client, runs), _RENEWED_WITHIN)
+    except TimeoutError:
+        logging.getLogger("countermand").warning("the locks still need an old key: run 'countermand admin rekey'")
+
+
+async def _old_run_of(client: Client, shard: str, key_id: str) -> WorkflowHandle[Any, Any] | None:
+    run = await client.get_workflow_handle(shard).describe()
+    handle = client.get_workflow_handle(shard, run_id=run.run_id)
+    first = await anext(handle.fetch_history_events(page_size=1))
+    table, *_ = first.workflow_execution_started_event_attributes.input.payloads
+    return handle if run.close_time is None and key_id_of(table) != key_id else None
+
+
+async def _renew_locks(client: Client, runs: list[WorkflowHandle[Any, Any]]) -> None:
+    locks = LockService()
+    async with locks.in_use():
+        await asyncio.gather(*(locks.renew(client, run) for run in runs))
+
+
+async def _renew_histories(client: Client, *, started_before: datetime) -> int:
+    """Have the older locks and conversations continue as new. A conversation does so when a worker takes it."""
+
+    async def running(workflow_type: str) -> list[WorkflowExecution]:
+        query = f"WorkflowType = '{workflow_type}' AND ExecutionStatus = 'Running'"
+        return [run async for run in client.list_workflows(f"{query} AND StartTime < '{started_before.isoformat()}'")]
+
+    async def renew(session: WorkflowExecution) -> None:
+        handle = client.get_workflow_handle(session.id, run_id=session.run_id)
+        await if_found(handle.signal(ChatSession.renew_history, "the payload key was replaced"))
+
+    locks = await running("LocksWorkflow")
+    await _renew_locks(client, [client.get_workflow_handle(run.id, run_id=run.run_id) for run in locks])
+    sessions = await running("ChatSession")
+    await bounded_gather(renew, sessions)
+    return len(locks) + len(sessions)
+
+
+def _rekey_values(
+    databases: list[SealedColumns], envelope: Envelope, progress: Callable[[str], None]
+) -> tuple[int, int]:
+    values = 0
+    unreadable = 0
+    for database in databases:
+        for number, batch in enumerate(database.rekey(envelope), start=1):
+            values += batch.values
+            unreadable += batch.unreadable
+            if number % _PROGRESS_EVERY == 0:
+                progress(f"Encrypted {values:,} values")
+    return values, unreadable
+
+
+@contextmanager
+def _sealed_columns(settings: Settings) -> Generator[list[SealedColumns]]:
+    """Open the database of the records, and then that of the checkpoints, if a worker has created it."""
+    with ExitStack() as stack:
+        log = open_database(log_location(settings), LOG_SCHEMA, create=False)
+        stack.callback(log.dispose)
+        databases = [SealedColumns(log, SEALED_RECORDS)]
+        location = checkpoints_location(settings)
+        if not isinstance(location, Path) or location.exists():
+            checkpoints = open_database(location, CHECKPOINT_SCHEMA, create=False)
+            stack.callback(checkpoints.dispose)
+            databases.append(SealedColumns(checkpoints, SEALED_CHECKPOINTS))
+        yield databases
+
+
+def _read_rotation(engine: Engine, envelope: Envelope) -> datetime | None:
+    key_id = key_id_in(envelope.header)
+    with reading(engine) as connection:
+        since = connection.scalar(select(RotationRow.since).filter_by(key_id=key_id))
+    if since is None:
+        return None
+    try:
+        return datetime.fromisoformat(envelope.open(since, _place_of_rotation(key_id)).decode())
+    except Undecodable as error:
+        raise AuditError(f"{error}: delete it from {RotationRow.__tablename__}") from error
+
+
+def _write_rotation(engine: Engine, envelope: Envelope, rotated: datetime) -> None:
+    key_id = key_id_in(envelope.header)
+    since = envelope.seal(rotated.isoformat().encode(), _place_of_rotation(key_id))
+    with writing(engine) as connection:
+        # Also the rows of other keys: if one of them is used again, its old rotation says nothing.
+        connection.execute(delete(RotationRow))
+        connection.execute(insert(RotationRow).values(key_id=key_id, since=since))
+
+
+def _place_of_rotation(key_id: str) -> Place:
+    return Place("", "time of a rotation", key_id)

@@ -1,0 +1,72 @@
+"""Notices that a database has gone back in time.
+
+A restored database is a valid, shorter log, and nothing in it shows the loss. So each machine keeps the newest head
+that it has signed in a file, the log's watermark. Say the watermark has size 120, and a backup has 100 receipts. Until
+``countermand admin restore`` has declared that gap, the log takes no receipt, and a missing record proves nothing.
+"""
+
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import ValidationError
+from sqlalchemy import Connection, bindparam, select
+
+from countermand._files import make_private_folder
+from countermand.saga.audit.chain import Receipt, TreeHead, canonical_json
+from countermand.saga.audit.database import HeadRow, NodeRow, ReceiptRow
+from countermand.saga.model.errors import LogBehind
+
+RESTORES = "countermand/restore"
+"""The pseudo saga id under which the log stores the entries that declare a restore."""
+
+# Each append runs these, and building a statement takes as long as running it.
+_FIRST_LEAF = select(NodeRow.hash).filter_by(level=0, index=0)
+_HEAD = select(HeadRow.body).filter_by(size=bindparam("size"))
+
+_LAST_RESTORE = select(ReceiptRow.body).filter_by(saga=RESTORES).order_by(ReceiptRow.n.desc()).limit(1)
+
+
+class Watermarks:
+    """The watermarks in a state folder: one for each log that its processes have written to."""
+
+    def __init__(self, state_folder: Path) -> None:
+        self._folder = state_folder / "audit-watermarks"
+
+    def advance(self, log_id: str, head: TreeHead) -> None:
+        """Keep a head that the log has committed."""
+        make_private_folder(self._folder)
+        # Renamed once it is complete, since another process may read it at any time.
+        new = self._folder / uuid.uuid4().hex
+        new.write_bytes(canonical_json(head))
+        new.replace(self._folder / f"{log_id}.json")
+
+    def check(self, connection: Connection) -> None:
+        """Raise ``LogBehind`` if the log lacks its watermark, and no later restore was declared.
+
+        Call it first in a transaction. A watermark that is read after the transaction's snapshot was taken could be
+        that of a later append.
+        """
+        watermarks = self._read()
+        watermark = watermarks.get(log_id_of(connection))
+        if watermark is None:
+            return
+        if connection.scalar(_HEAD, {"size": watermark.size}) == canonical_json(watermark).decode():
+            return
+        restore = connection.scalar(_LAST_RESTORE)
+        if restore is None or Receipt.model_validate_json(restore).time < watermark.time:
+            raise LogBehind(watermark.time)
+
+    def _read(self) -> dict[str, TreeHead]:
+        watermarks: dict[str, TreeHead] = {}
+        for path in self._folder.glob("*.json"):
+            # A power failure may leave an empty file. The next append replaces it.
+            with suppress(ValidationError):
+                watermarks[path.stem] = TreeHead.model_validate_json(path.read_bytes())
+        return watermarks
+
+
+def log_id_of(connection: Connection) -> str:
+    """Identify a log by its first leaf, which a restore keeps, also on another server. An empty log has no id."""
+    first_leaf = connection.scalar(_FIRST_LEAF)
+    return first_leaf[:8].hex() if isinstance(first_leaf, bytes) else ""

@@ -1,0 +1,144 @@
+"""Connections to Countermand's SQL databases, SQLite or PostgreSQL, which allow one writer at a time."""
+
+import sqlite3
+import tempfile
+from collections.abc import Generator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from sqlalchemy import URL, Connection, Engine, create_engine, event, func, make_url, select
+from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError, SQLAlchemyError
+from sqlalchemy.pool import ConnectionPoolEntry
+
+from countermand._files import make_private_folder
+from countermand._imports import install_command
+from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.schema import Schema, SchemaMismatch
+
+_WRITE = "countermand_write"
+_WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
+
+
+def open_database(where: str | Path, schema: Schema, *, create: bool) -> Engine:
+    """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also creates or migrates its tables.
+
+    Raises:
+        AuditError: The URL is invalid, the file does not exist and ``create`` is false, the database is unreachable,
+            or its tables have another version.
+    """
+    text = str(where)
+    try:
+        url = make_url(text if "://" in text else f"sqlite:///{Path(text).absolute()}")
+    except ArgumentError as error:
+        raise AuditError("invalid database URL for the audit log: use a file path or postgresql+psycopg://…") from error
+    name = _shown(url)
+    sqlite = url.get_backend_name() == "sqlite"
+    if sqlite:
+        _prepare_file(Path(url.database or ""), create=create)
+    try:
+        # An error that quotes a statement's parameters would carry a salt into the workflow's history.
+        engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30} if sqlite else {})
+        if sqlite:
+            event.listen(engine, "connect", _configure_sqlite)
+            event.listen(engine, "begin", _begin_sqlite)
+    except ImportError as error:
+        raise AuditError(f"{name}: the database driver is missing: {install_command('postgres')}") from error
+    except SQLAlchemyError as error:
+        raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
+    try:
+        _open_tables(engine, schema, create=create)
+    except (SQLAlchemyError, SchemaMismatch) as error:
+        engine.dispose()
+        raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
+    return engine
+
+
+def _open_tables(engine: Engine, schema: Schema, *, create: bool) -> None:
+    if create:
+        with _write_transaction(engine, exclusive=True) as connection:
+            schema.prepare(connection)
+    else:
+        with engine.connect() as connection:
+            schema.check(connection)
+
+
+@contextmanager
+def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
+    """A write transaction, committed on exit. On PostgreSQL, only an ``exclusive`` one waits for the others.
+
+    Raises:
+        AuditError: The database is unavailable.
+    """
+    try:
+        with _write_transaction(engine, exclusive=exclusive) as connection:
+            yield connection
+    except OperationalError as error:
+        raise AuditError(f"the database {_shown(engine.url)} is unavailable: {_first_line(error)}") from error
+
+
+@contextmanager
+def _write_transaction(engine: Engine, *, exclusive: bool) -> Generator[Connection]:
+    with engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
+        if exclusive and engine.dialect.name == "postgresql":
+            connection.execute(select(func.pg_advisory_xact_lock(_WRITERS_LOCK)))
+        yield connection
+
+
+@contextmanager
+def reading(engine: Engine) -> Generator[Connection]:
+    """A read transaction on one snapshot of the database.
+
+    Raises:
+        AuditError: The database is unavailable, or lacks the tables.
+    """
+    snapshot = {"isolation_level": "REPEATABLE READ"} if engine.dialect.name == "postgresql" else {}
+    try:
+        with engine.connect().execution_options(**snapshot) as connection:
+            yield connection
+    except DBAPIError as error:
+        raise AuditError(f"the database {_shown(engine.url)} cannot be read: {_first_line(error)}") from error
+
+
+def truncate_journal(engine: Engine) -> None:
+    """Remove deleted rows from the disk: SQLite's write-ahead log still contains their pages."""
+    if engine.dialect.name == "sqlite":
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+def _shown(url: URL) -> str:
+    return url.render_as_string(hide_password=True)
+
+
+def _first_line(error: Exception) -> str:
+    reason = error.orig if isinstance(error, DBAPIError) else error
+    return str(reason).partition("\n")[0]
+
+
+def _prepare_file(path: Path, *, create: bool) -> None:
+    if path.exists():
+        return
+    if not create:
+        raise AuditError(f"{path} does not exist: give the path of the audit database, or run a saga first")
+    make_private_folder(path.parent)
+    # Switch to WAL before the file has its final name: two workers switching one file don't wait, one fails.
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        fresh = Path(folder) / path.name
+        fresh.touch(mode=0o600)
+        with closing(sqlite3.connect(fresh)) as connection:
+            connection.execute("PRAGMA journal_mode=WAL")
+        with suppress(FileExistsError):
+            path.hardlink_to(fresh)
+
+
+def _configure_sqlite(connection: sqlite3.Connection, _entry: ConnectionPoolEntry) -> None:
+    connection.isolation_level = None  # the driver's own BEGIN comes too late to be IMMEDIATE
+    # A receipt that was returned must survive a power failure: its loss would look like tampering.
+    connection.execute("PRAGMA synchronous=FULL")
+    connection.execute("PRAGMA secure_delete=ON")
+
+
+def _begin_sqlite(connection: Connection) -> None:
+    # A deferred transaction that reads first and then writes fails under concurrency instead of waiting.
+    writes = connection.get_execution_options().get(_WRITE, False)
+    connection.exec_driver_sql("BEGIN IMMEDIATE" if writes else "BEGIN")

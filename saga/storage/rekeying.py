@@ -1,0 +1,78 @@
+"""Encrypts the envelopes in a database with the current payload key, while workers go on using it."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, Engine, LargeBinary, RowMapping, func, select, update
+from sqlalchemy.orm import InstrumentedAttribute
+
+from countermand.saga.storage.database import reading, truncate_journal, writing
+from countermand.saga.storage.envelope import HEADER_BYTES, Envelope, Undecodable, key_id_in
+
+_AT_ONCE = 100
+"""Values for each transaction. They are few, because on SQLite a transaction blocks the workers' writes."""
+
+Column = InstrumentedAttribute[bytes]
+
+
+class Rekeyed(NamedTuple):
+    """How many values of a batch now have the current key, and how many could not be opened."""
+
+    values: int
+    unreadable: int
+
+
+@dataclass(frozen=True)
+class SealedColumns:
+    """The columns of a database whose values are envelopes."""
+
+    engine: Engine
+    columns: Sequence[Column]
+
+    def count_by_key(self) -> Counter[str]:
+        """Count the values by the id of the key that they need."""
+        counts = Counter[str]()
+        with reading(self.engine) as connection:
+            for column in self.columns:
+                headers = select(_header_in(column).label("header")).subquery()
+                query = select(headers.c.header, func.count()).group_by(headers.c.header)
+                for header, values in connection.execute(query):
+                    counts[key_id_in(header)] += values
+        return counts
+
+    def rekey(self, envelope: Envelope) -> Iterator[Rekeyed]:
+        """Give each value the envelope's current key, in batches. It can be interrupted and repeated."""
+        for column in self.columns:
+            primary_key = column.class_.__table__.primary_key
+            with reading(self.engine) as connection:
+                outdated = select(*primary_key).where(_header_in(column) != envelope.header)
+                rows = connection.execute(outdated).mappings().all()
+            for first in range(0, len(rows), _AT_ONCE):
+                with writing(self.engine, exclusive=False) as connection:
+                    batch = _rekey_rows(column, rows[first : first + _AT_ONCE], envelope, connection)
+                yield batch
+        truncate_journal(self.engine)
+
+
+def _header_in(column: Column) -> ColumnElement[bytes]:
+    return func.substr(column, 1, HEADER_BYTES, type_=LargeBinary)
+
+
+def _rekey_rows(column: Column, rows: Sequence[RowMapping], envelope: Envelope, connection: Connection) -> Rekeyed:
+    values = 0
+    unreadable = 0
+    for primary_key in rows:
+        # Locked, or a worker's newer value could be replaced by this one.
+        stored = connection.scalar(select(column).filter_by(**primary_key).with_for_update())
+        if stored is None:
+            continue
+        try:
+            rekeyed = envelope.rekey(stored)
+        except Undecodable:
+            unreadable += 1
+            continue
+        connection.execute(update(column.class_.__table__).filter_by(**primary_key).values({column.key: rekeyed}))
+        values += 1
+    return Rekeyed(values, unreadable)

@@ -1,0 +1,97 @@
+"""Versions of database schemas. A program migrates an older schema with Alembic, and refuses a newer one.
+
+To change a table, raise its schema's ``version``, and add a migration of that number to ``migrations/<name>/``.
+A test compares the result of all migrations with the tables in the code.
+"""
+
+import threading
+from pathlib import Path
+
+from sqlalchemy import Column, Connection, MetaData, String, Table, insert, inspect, select
+
+from countermand.saga.model.errors import CountermandError
+
+MIGRATIONS = Path(__file__).parent / "migrations"
+
+_migrating = threading.Lock()
+"""Alembic keeps the running migration in variables of its modules."""
+
+
+class SchemaMismatch(CountermandError):
+    """A database has another version of Countermand's tables than this program needs."""
+
+
+class Schema:
+    """Tables that have one version. Several schemas may share a database.
+
+    Args:
+        name: Names the table that keeps the version, and the folder of the migrations.
+        tables: The tables as the code uses them. The version's table is added to them.
+        version: The number of the last migration.
+        migrations: The folder that holds the folder of the migrations.
+    """
+
+    def __init__(self, name: str, tables: MetaData, *, version: int, migrations: Path = MIGRATIONS) -> None:
+        self.tables = tables
+        self.version = version
+        self._migrations = migrations / name
+        # As Alembic creates it.
+        number = Column("version_num", String(32), primary_key=True)
+        self.version_table = Table(f"countermand_{name}_version", tables, number)
+
+    def prepare(self, connection: Connection) -> None:
+        """Create the tables, or migrate them. Call it in a transaction. Raises ``SchemaMismatch``."""
+        stored = self._stored_version(connection)
+        if stored is None:
+            # Without the migrations, since Alembic takes longer to import than a short script runs. The version is
+            # first, because on MySQL another process sees each table at once.
+            self.version_table.create(connection, checkfirst=True)
+            connection.execute(insert(self.version_table).values(version_num=str(self.version)))
+        elif stored < self.version:
+            self.migrate(connection)
+        self.tables.create_all(connection)
+
+    def check(self, connection: Connection) -> None:
+        """Raise ``SchemaMismatch`` unless the tables have this version, or do not exist yet."""
+        stored = self._stored_version(connection)
+        if stored is not None and stored < self.version:
+            raise SchemaMismatch(
+                f"its tables have version {stored}, and this program needs {self.version}: start a worker of this "
+                "release, which migrates them"
+            )
+
+    def migrate(self, connection: Connection) -> None:
+        """Run the migrations that the database lacks."""
+        from alembic import command  # noqa: PLC0415 - see prepare
+        from alembic.config import Config  # noqa: PLC0415
+
+        config = Config(attributes={"connection": connection, "version_table": self.version_table.name})
+        config.set_main_option("script_location", _escaped(MIGRATIONS))
+        config.set_main_option("path_separator", "newline")
+        config.set_main_option("version_locations", _escaped(self._migrations))
+        with _migrating:
+            command.upgrade(config, str(self.version))
+
+    def _stored_version(self, connection: Connection) -> int | None:
+        """The version in the database; None if it has no tables. Raises ``SchemaMismatch`` if no migration helps."""
+        existing = self.tables.tables.keys() & set(inspect(connection).get_table_names())
+        if self.version_table.name not in existing:
+            if existing:
+                raise SchemaMismatch(
+                    f"its table {min(existing)} is from before Countermand 0.4, and can't be migrated: let that "
+                    "version finish its sagas, and then use a new database"
+                )
+            return None
+        stored: str | None = connection.scalar(select(self.version_table))
+        if stored is None:
+            return None
+        if not stored.isdecimal() or int(stored) > self.version:
+            raise SchemaMismatch(
+                f"its tables have version {stored}, and this program knows only {self.version}: upgrade Countermand"
+            )
+        return int(stored)
+
+
+def _escaped(path: Path) -> str:
+    """A path as an option of Alembic's, in which a percent sign would begin a reference to another option."""
+    return str(path).replace("%", "%%")

@@ -1,0 +1,86 @@
+"""Each schema's migrations lead to the tables in the code, and a program refuses the versions that it can't use."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine
+
+from countermand.cache.checkpoints import CHECKPOINT_SCHEMA
+from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA
+from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.database import open_database
+from countermand.saga.storage.schema import Schema
+from countermand.tools.sql.bookkeeping import SCHEMA as JOURNAL_SCHEMA
+
+FIRST = 'revision = "1"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
+SECOND = """
+import sqlalchemy as sa
+from alembic import op
+revision = "2"
+down_revision = "1"
+def upgrade():
+    op.add_column("orders", sa.Column("note", sa.Text))
+    op.execute("UPDATE orders SET note = 'migrated'")
+"""
+
+
+def orders(folder: Path, version: int) -> Schema:
+    """A schema as two releases define it."""
+    (folder / "orders").mkdir(exist_ok=True)
+    (folder / "orders" / "1.py").write_text(FIRST)
+    (folder / "orders" / "2.py").write_text(SECOND)
+    tables = MetaData()
+    table = Table("orders", tables, Column("id", Integer, primary_key=True))
+    if version == 2:
+        table.append_column(Column("note", Text))
+    return Schema("orders", tables, version=version, migrations=folder)
+
+
+def execute(path: Path, statement: str) -> list[object]:
+    with closing(sqlite3.connect(path)) as database, database:
+        return database.execute(statement).fetchall()
+
+
+def assert_migrations_lead_to_the_tables(url: str) -> None:
+    engine = create_engine(url)
+    with engine.begin() as connection:
+        for schema in (LOG_SCHEMA, SALT_SCHEMA, CHECKPOINT_SCHEMA, JOURNAL_SCHEMA):
+            schema.migrate(connection)
+            schema.check(connection)
+            context = MigrationContext.configure(connection, opts={"version_table": schema.version_table.name})
+            assert compare_metadata(context, schema.tables) == []
+            schema.tables.drop_all(connection)
+    engine.dispose()
+
+
+def test_the_migrations_lead_to_the_tables_in_the_code() -> None:
+    assert_migrations_lead_to_the_tables("sqlite://")
+
+
+def test_a_newer_release_migrates_the_tables_and_the_older_one_then_refuses_them(tmp_path: Path) -> None:
+    path = tmp_path / "100% of orders.db"
+    open_database(path, orders(tmp_path, 1), create=True).dispose()
+    execute(path, "INSERT INTO orders VALUES (7)")
+    with pytest.raises(AuditError, match="have version 1, and this program needs 2: start a worker"):
+        open_database(path, orders(tmp_path, 2), create=False)
+
+    open_database(path, orders(tmp_path, 2), create=True).dispose()
+
+    assert execute(path, "SELECT * FROM orders") == [(7, "migrated")]
+    for create in (False, True):
+        with pytest.raises(AuditError, match=r"^[^\n]*have version 2, and this program knows only 1: upgrade[^\n]*$"):
+            open_database(path, orders(tmp_path, 1), create=create)
+
+
+def test_tables_without_a_version_are_refused_and_left_alone(tmp_path: Path) -> None:
+    path = tmp_path / "orders.db"
+    execute(path, "CREATE TABLE orders (id)")
+
+    with pytest.raises(AuditError, match=r"from before Countermand 0\.4"):
+        open_database(path, orders(tmp_path, 1), create=True)
+
+    assert execute(path, "SELECT name FROM sqlite_master") == [("orders",)]
