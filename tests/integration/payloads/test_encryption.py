@@ -5,6 +5,7 @@ import json
 import os
 import uuid
 from collections.abc import AsyncGenerator
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 
@@ -25,11 +26,19 @@ from countermand.payloads.encryption import (
 )
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import LOG_FILE, AuditLog
+from countermand.saga.history.steps import failure_message
+from countermand.saga.model.ids import AUDIT
+from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
 from countermand.saga.recovery.sagas import read_saga
+from countermand.testing import until
 from countermand.testing.histories.divergences import find_divergences
 from countermand.testing.histories.files import export_histories
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.audit.trails import order
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
@@ -148,3 +157,27 @@ async def test_the_servers_own_note_about_a_cancelled_activity_is_read_but_is_no
 
     assert await codec.decode([note]) == [note]
     assert await in_workflow.decode([note]) != [note]
+
+
+async def test_an_outage_of_the_database_is_reported_as_that(without_key: Client, tmp_path: Path) -> None:
+    create_development_key(tmp_path)
+    with closing(AuditLog.in_folder(tmp_path)) as log:
+        plugin = CountermandPlugin(SHARED, cipher=AesGcm([OLD]), audit=log)
+        host = without_key.service_client.config.target_host
+        client = await Client.connect(host, namespace=without_key.namespace, plugins=[plugin])
+        log.engine.dispose()
+        (tmp_path / LOG_FILE).unlink()
+        (tmp_path / LOG_FILE).mkdir()
+        entries = SagaEntries(saga_id="a", entries=tuple(order("a"))).model_dump(mode="json")
+        append = Retry(activity=APPEND, args=(entries, None))
+
+        async def last_failure() -> str:
+            attempts = (await handle.describe()).raw_description.pending_activities
+            failures = [attempt.last_failure for attempt in attempts if attempt.HasField("last_failure")]
+            return await failure_message(client.data_converter, failures[0]) if failures else ""
+
+        async with build_worker(client, task_queue="outage"):
+            handle = await client.start_workflow(RETRY_ACTIVITY, append, id=f"{AUDIT}a", task_queue="outage")
+            await until(last_failure)
+            assert "audit.db is unavailable: unable to open database file" in await last_failure()
+            await handle.terminate()

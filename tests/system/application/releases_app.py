@@ -94,8 +94,12 @@ def hotel(trip: Trip) -> None:
         threading.Event().wait()
     if trip["name"] == "compensating":
         raise LookupError("there is no hotel")
-    book = book_suite if trip["name"] == "approval" else book_room
-    book(f"{trip['name']} hotel")
+    if trip["name"] == "approval":
+        # This node runs again after the approval, and must not book the flight again.
+        fly("approval return")
+        book_suite("approval hotel")
+    else:
+        book_room(f"{trip['name']} hotel")
 
 
 sagas = Countermand(name="trips", lease=timedelta(minutes=5))
@@ -130,7 +134,7 @@ def finish(graph: Any) -> dict[str, str]:
 
     def revoke() -> str:
         report = sagas.revoke(Path("committed").read_text(), by="grace", reason="booked twice")
-        return " ".join([report.state, *(residual.detail for residual in report.residuals)])
+        return " ".join([report.state, *(residual.message for residual in report.residuals)])
 
     requests = {
         "open": lambda: resume("open", None),

@@ -28,8 +28,9 @@ from tests.support.servers.namespaces import new_namespace
 
 OLD_KEY, NEW_KEY = new_key(), new_key()
 
-BEFORE = {"open flight", "approval flight", "compensating flight", "committed flight", "committed hotel"}
-RIGHT = {"open flight", "open hotel", "approval flight", "approval hotel"}
+UNDER_WAY = {"open flight", "approval flight", "approval return"}
+BEFORE = UNDER_WAY | {"compensating flight", "committed flight", "committed hotel"}
+RIGHT = UNDER_WAY | {"open hotel", "approval hotel"}
 FINISHED = {"open": "committed", "approval": "committed", "committed": "compensated"}
 
 full_only = pytest.mark.full_only(like="test_a_renamed_tool_continues_and_undoes_its_earlier_calls")
@@ -135,7 +136,7 @@ async def test_a_renamed_node_holds_the_runs_that_wait_for_it(old: Deployment) -
     async with old.with_variables(RELEASE="renamed node").running("finish") as outcomes:
         for name in ("open", "approval"):
             assert outcomes[name].startswith("IncompatibleRelease: the run has yet to continue at the node 'hotel'")
-        await old.has_booked({"open flight", "approval flight"})
+        await old.has_booked(UNDER_WAY)
 
     await old.finishes_right()
 
@@ -144,7 +145,7 @@ async def test_a_renamed_node_holds_the_runs_that_wait_for_it(old: Deployment) -
 async def test_a_removed_tool_holds_every_saga_that_has_called_it(old: Deployment) -> None:
     new = old.with_variables(RELEASE="removed tool")
 
-    assert "error: this code can't undo 4 steps" in await new.doctor("release")
+    assert "error: this code can't undo 5 steps" in await new.doctor("release")
     async with new.running("finish") as outcomes:
         for name in ("open", "approval"):
             assert outcomes[name].startswith("IncompatibleRelease: the run depends on the tool 'book_flight'")
@@ -172,6 +173,7 @@ async def test_a_changed_argument_leaves_the_undo_to_a_person(old: Deployment) -
     assert new.booked == RIGHT | {"committed flight", "compensating flight"}
 
 
+@pytest.mark.full_only(like="test_locks_and_conversations_go_on_without_the_old_key")
 async def test_a_key_is_retired_once_nothing_needs_it(old: Deployment) -> None:
     rotated = old.with_variables(COUNTERMAND_PAYLOAD_KEY=f"{NEW_KEY} {OLD_KEY}")
     retired = old.with_variables(COUNTERMAND_PAYLOAD_KEY=NEW_KEY)
@@ -228,4 +230,4 @@ async def test_a_restored_database_stops_the_application_until_the_restore_is_de
     async with old.running("finish") as outcomes:
         assert all("backup" in outcomes[name] for name in ("open", "approval")), outcomes
         assert outcomes["committed"] == "compensated"
-    assert old.booked == {"open flight", "approval flight", "compensating flight"}
+    assert old.booked == UNDER_WAY | {"compensating flight"}

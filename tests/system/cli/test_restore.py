@@ -150,13 +150,17 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(
 
 
 @pytest.mark.full_only(like="test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable")
-async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(
-    after_trip: Path, tmp_path: Path
+@pytest.mark.parametrize(
+    ("databases", "error"),
+    [(["temporal.db"], "Temporal has gone back in time"), (["temporal.db", "audit.db"], "database has gone back")],
+)
+async def test_no_worker_starts_after_an_undeclared_restore(
+    after_trip: Path, tmp_path: Path, databases: list[str], error: str
 ) -> None:
-    commands = restored(after_trip, tmp_path, "temporal.db")
+    commands = restored(after_trip, tmp_path, *databases)
 
     refused = await commands.run("saga", "list")
 
     assert refused.code == 1
-    assert "Temporal has gone back in time" in refused.err
+    assert error in refused.err
     assert booked(tmp_path) == BOOKED

@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand.agents.packs import load_tools
 from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
-from countermand.runtime.doctor.facts import collect
+from countermand.runtime.doctor.facts import Release, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
@@ -23,7 +24,7 @@ from tests.support.servers.redis_servers import RedisServer, valkey_program
 async def problems(settings: Settings, graph: ServedGraph | None = None) -> dict[str, str]:
     """What a doctor finds, by check."""
     async with use_servers(settings) as endpoints:
-        findings = diagnose(await collect(settings, endpoints, graph))
+        findings = diagnose(await collect(settings, endpoints, Release(load_tools(settings.tools), [], graph)))
     return {finding.check: finding.found for finding in findings if finding.status is not Status.OK}
 
 
@@ -38,6 +39,7 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
             tools="tests.support.toolset:SHARED",
             world_url="http://:secret@127.0.0.1:1",
             state_folder=tmp_path,
+            accept_plain_payloads=True,
         )
         (tmp_path / KEY_FILE).touch()
         (tmp_path / KEY_FILE).chmod(0o644)
