@@ -52,7 +52,7 @@ class Rekeyed(Frozen):
         key_id: The key that now encrypts.
         values: The values in SQL that have got it.
         unreadable: Those that need a key which is not set, or were changed.
-        workflows: The workflows that were told to continue with a new history.
+        workflows: The workflows that were asked to continue with a new history.
     """
 
     key_id: str

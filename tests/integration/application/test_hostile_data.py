@@ -181,7 +181,7 @@ async def test_a_checkpoints_stamp_stays_data(sagas: Countermand, chosen: list[s
     graph = builder.add_edge(START, END).compile(InMemorySaver())
     await graph.ainvoke(GO, {**THREAD, "metadata": {STAMP: json.dumps({"saga": "a", "run": "b", "earlier": value})}})
 
-    with pytest.raises(ValidationError, match="Stamp"):
+    with pytest.raises(CountermandError, match="its metadata was changed"):
         await sagas.athread_report(graph, THREAD)
     assert chosen == []
 

@@ -427,8 +427,8 @@ def test_a_release_that_renames_the_waiting_node_commits_no_half(
         error = str(raised)
 
     assert booked or "keep a node" in error
-    # Only the end of a run shows that a graph which a function calls, or a subgraph's breakpoint, was skipped.
-    if not booked and shape not in {"called graph", "subgraph breakpoint"}:
+    # Only the end of a run shows that a node was skipped in a graph which a function calls.
+    if not booked and shape != "called graph":
         assert desk.booked == ["flight"]
         sagas.wrap(_release(desk, shape, "ask", saver)).invoke(answer, THREAD)
         booked = ["flight", "hotel"]

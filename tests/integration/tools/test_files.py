@@ -157,6 +157,7 @@ async def test_the_calls_of_a_dead_process_are_undone(sagas: Countermand, root: 
     code = f"""
 settings = Settings(
     temporal_host={settings.temporal_host!r},
+    accept_plain_payloads=True,
     namespace={settings.namespace!r},
     state_folder=Path({str(settings.state_folder)!r}),
 )

@@ -124,7 +124,7 @@ def begin(graph: Any) -> dict[str, str]:
 
 
 def finish(graph: Any) -> dict[str, str]:
-    """Returns what became of the sagas that need a request: their states, or the errors."""
+    """Returns the outcomes of the sagas that need a request: their states, or the errors."""
 
     def resume(name: str, given: object) -> str:
         if not graph.get_state(thread(name)).next and RELEASE == "old":
@@ -156,5 +156,5 @@ if __name__ == "__main__":
     with SqliteSaver.from_conn_string("threads.db") as saver:
         work = begin if sys.argv[1] == "begin" else finish
         print(json.dumps(work(sagas.wrap(builder.compile(saver)))), flush=True)  # noqa: T201
-        # Its worker goes on with the rollbacks.
+        # Its worker continues the rollbacks.
         sys.stdin.read()

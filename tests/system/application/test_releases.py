@@ -209,7 +209,7 @@ async def test_a_key_is_retired_once_nothing_needs_it(old: Deployment) -> None:
 
 
 async def test_a_restored_database_stops_the_application_until_the_restore_is_declared(empty: Deployment) -> None:
-    # A log that is set back to before its first receipt can't be told from a new one.
+    # A log that is set back to before its first receipt looks like a new one.
     assert (await empty.commands.run("admin", "restore")).code == 0
     empty.copy_database("audit.db", "backup.db")
     old = await begin(empty)

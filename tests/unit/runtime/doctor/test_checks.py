@@ -67,7 +67,7 @@ def test_a_good_installation_has_no_problem() -> None:
         ({"redis": "redis://r can't be used"}, "warning", "redis://r can't be used", "COUNTERMAND_REDIS_URL"),
         (redis(version="6.0.16"), "error", "server 6.0.16 at", "upgrade it to 6.2"),
         (redis(policy="noeviction"), "warning", "rejects writes when its memory is full", "allkeys-lru"),
-        (temporal(janitor_key="old"), "warning", "the old key old", "countermand admin setup"),
+        (temporal(janitor_key="old"), "warning", "the old key old", "countermand admin rekey"),
         (temporal(janitor_key="other"), "error", "key other, which is not set here", "COUNTERMAND_PAYLOAD_KEY"),
         ({"payload_keys": ()}, "warning", "in plain text", "COUNTERMAND_PAYLOAD_KEY"),
         ({"readable_keys": ("/k",)}, "error", "other users can read /k", "chmod 600 '/k'"),
