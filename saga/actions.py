@@ -9,7 +9,6 @@ before a refund. The copy still points to the refund's step, so a second refund 
 """
 
 import asyncio
-from collections.abc import Collection
 from typing import Any
 
 from temporalio import activity
@@ -53,8 +52,7 @@ async def find_action(action: Action) -> Earlier:
     async with heartbeats():
         while True:
             stored = await records.claimant(client, name)
-            copied = await _read_copy(client, name)
-            earlier = await _state_of(client, records, name, {stored, copied} - {action.claim})
+            earlier = await _state_of(client, records, name, stored, own=action.claim)
             if action.claim is None:
                 return earlier
             if earlier.state == "undecided" and pauses:
@@ -66,13 +64,23 @@ async def find_action(action: Action) -> Earlier:
                 return earlier
 
 
-async def _state_of(client: Client, records: Records, name: str, claimants: Collection[StepKey | None]) -> Earlier:
-    """Return the state of an action. The two stores may name different claimants, and it is free only after both."""
-    for claimant in sorted(filter(None, claimants)):
-        earlier = await _left_by(client, records, claimant, name)
-        if earlier.state != "free":
-            return earlier
-    return Earlier(name=name, state="free")
+async def _state_of(
+    client: Client, records: Records, name: str, stored: StepKey | None, *, own: StepKey | None
+) -> Earlier:
+    """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise."""
+    earlier = Earlier(name=name, state="free")
+    if stored is not None and stored != own:
+        earlier = await _left_by(client, records, stored, name)
+    if earlier.state != "free":
+        return earlier
+    copied = await _read_copy(client, name)
+    if copied is None or copied in {stored, own}:
+        return earlier
+    earlier = await _left_by(client, records, copied, name)
+    if earlier.state != "free":
+        # The database has lost this claim, and has to keep it for longer than Temporal does.
+        await records.claim(client, name, copied, replacing=stored)
+    return earlier
 
 
 async def _read_copy(client: Client, name: str) -> StepKey | None:

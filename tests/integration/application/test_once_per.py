@@ -422,6 +422,7 @@ def test_temporal_has_a_copy_of_a_claim_that_the_database_has_lost(
     _, second = _commit(sagas, ada, desk.book, "refund")
 
     assert (desk.booked, _repeats(second)) == (["refund"], [True])
+    assert _sql(sagas, "SELECT saga FROM saga_claims WHERE action = ?", earlier[0]) == [(first.id,)]
 
 
 def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, desk: Desk, ada: Principal) -> None:
