@@ -11,6 +11,7 @@ from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import without_password
 from countermand.tools.sandbox.job import SandboxName
 
 WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
@@ -68,6 +69,10 @@ def _absolute(path: Path) -> Path:
         raise ValueError(f"{path.parts[0]!r} has no home folder: use an absolute path") from error
 
 
+_NO_DATABASE = "not a database URL, such as postgresql+psycopg://user@host/name"
+_NOT_ENCODED = "its host is unclear: percent-encode the special characters of its password, such as %40 for @"
+
+
 def _host_and_port(address: str) -> str:
     """Check an address of the form that Temporal's client requires."""
     match = re.fullmatch(r"[^\s/]+:(\d{1,5})", address)
@@ -81,6 +86,7 @@ def _redis_url(url: str) -> str:
     # Imported only if a URL is set: other commands start faster without the Redis client.
     from countermand.cache.connection import make_client  # noqa: PLC0415
 
+    _check_credentials(url)
     try:
         make_client(url, socket_timeout=1)
     except ValueError as error:
@@ -90,16 +96,30 @@ def _redis_url(url: str) -> str:
 
 def _database(place: str) -> str:
     """Check a database's URL. Anything without ``://`` is the path of a SQLite file."""
+    if "://" not in place and without_password(place) != place:
+        raise ValueError(_NO_DATABASE)
     if "://" in place:
         # Imported only if it is set, like the Redis client.
         from sqlalchemy import make_url  # noqa: PLC0415
         from sqlalchemy.exc import ArgumentError  # noqa: PLC0415
 
         try:
-            make_url(place)
-        except ArgumentError as error:
-            raise ValueError("not a database URL, such as postgresql+psycopg://user@host/name") from error
+            url = make_url(place)
+        except (ArgumentError, ValueError) as error:
+            raise ValueError(_NO_DATABASE) from error
+        if "@" in f"{url.host}{url.database if url.host else ''}":
+            raise ValueError(_NOT_ENCODED)
     return place
+
+
+def _check_credentials(url: str) -> None:
+    """Refuse a URL whose password would be read as its host, port or path, which errors show."""
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        raise ValueError(_NOT_ENCODED) from error
+    if parts.netloc and "@" in parts.path + parts.query.partition("=")[0] + parts.fragment:
+        raise ValueError(_NOT_ENCODED)
 
 
 def server_url(url: str) -> str:
@@ -116,11 +136,6 @@ def server_url(url: str) -> str:
     if not good or re.search(r"[\s\x00-\x1f]", url):
         raise ValueError(f"{without_password(url)!r} is not a server's URL, such as http://localhost:8700")
     return url
-
-
-def without_password(url: str) -> str:
-    """Return a URL with its credentials hidden."""
-    return re.sub(r"(?<=password=)[^&]*", "…", re.sub(r"//[^/]*@", "//…@", url))
 
 
 def rates_in(text: str) -> dict[str, float]:
@@ -357,6 +372,7 @@ def _as_variable(value: object) -> str:
 
 
 def _describe(problem: ErrorDetails) -> str:
-    value = without_password(str(problem["input"]))
+    field = Settings.model_fields.get(str(problem["loc"][0]))
+    value = "…" if field and field.annotation is SecretStr else without_password(str(problem["input"]))
     accepted = problem["msg"].removeprefix("Value error, ")
     return f"{PREFIX}{str(problem['loc'][0]).upper()}={value!r}: {accepted}"

@@ -10,9 +10,7 @@ MAX_CHARACTERS = 300
 NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
 """What a model reads about a failure that is not a refusal, instead of an exception's text, which it might repeat."""
 
-_MORE = re.compile(
-    r"\(?(?:for further information visit|background on this error at:?)?\s*\bhttps?://\S+", re.IGNORECASE
-)
+_MORE = re.compile(r"(?i)\(?(?:for further information visit|background on this error at:?)? ?\bhttps?://\S+")
 
 _FOR_DEVELOPER = " (for the developer: "
 
@@ -50,5 +48,6 @@ def as_one_line(error: BaseException | str) -> str:
         text = f"{error.title}: {'; '.join(fields)}"
     else:
         text = str(error)
-    line = " ".join(_MORE.sub("", text).split())
+    line = _MORE.sub("", " ".join(text.split()))
+    line = " ".join(line.split())
     return line if len(line) <= MAX_CHARACTERS else f"{line[: MAX_CHARACTERS - 2]} …"

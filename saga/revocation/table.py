@@ -4,6 +4,7 @@ import csv
 import io
 from collections.abc import AsyncGenerator, AsyncIterable, Sequence
 
+from countermand.saga.model.cells import without_formulas
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.revocation.preview import SagaPreview
 
@@ -23,8 +24,5 @@ async def csv_lines(sagas: AsyncIterable[SagaPreview]) -> AsyncGenerator[str]:
 
 def _line(cells: Sequence[str]) -> str:
     text = io.StringIO()
-    # A spreadsheet would run a cell that begins like a formula.
-    csv.writer(text).writerow(
-        f"'{cell}" if cell.startswith(("=", "+", "-", "@", "\t", "\r")) else cell for cell in cells
-    )
+    csv.writer(text).writerow(map(without_formulas, cells))
     return text.getvalue()

@@ -38,6 +38,7 @@ from sqlalchemy.types import UserDefinedType
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.masking import without_password
 from countermand.saga.model.types import Frozen
 from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion
 
@@ -240,7 +241,7 @@ class Tables:
             version = self.dialect.identify(name)
             if version is None:
                 existing = ", ".join(inspect(self.connection).get_table_names(name.rpartition(".")[0] or None))
-                where = self.connection.engine.url.render_as_string(hide_password=True)
+                where = without_password(str(self.connection.engine.url))
                 raise ToolRefused(f"{where} has no table {name!r}; its tables: {existing or 'none'}")
             definition = self._cache.get(version.name)
             if definition is None or definition.version != version:

@@ -17,8 +17,9 @@ from countermand.runtime.embedded.connect import find_servers, wait_until_stoppe
 from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
 from countermand.runtime.embedded.servers import Ports, has_world
 from countermand.runtime.embedded.supervisor import STAY, Supervisor
+from countermand.saga.model.masking import without_password
 from countermand.servers.web import PORT
-from countermand.settings import Settings, without_password
+from countermand.settings import Settings
 
 Port = Annotated[int, Parameter(help="Port to serve on; 0 selects a free one.")]
 

@@ -14,6 +14,8 @@ from rich.console import Console
 from rich.segment import Segment
 from typing_extensions import override
 
+from countermand.saga.model.cells import without_formulas
+
 if TYPE_CHECKING:  # keeps --help fast
     from collections.abc import Iterable
 
@@ -60,8 +62,6 @@ _ACTIVE = re.compile(
     r"\u2028\u2029"  # line and paragraph separators
     r"\ud800-\udfff]"  # lone surrogates can't be encoded
 )
-
-_FORMULA = ("=", "+", "-", "@", "\t", "\r", "＝", "＋", "－", "＠")  # noqa: RUF001 - spreadsheets also accept full-width characters
 
 MAX_LINE = 800
 """The maximum length of a one-line message in characters."""
@@ -186,8 +186,8 @@ def in_json(document: str) -> str:
 
 
 def csv_cell(text: str) -> str:
-    """The text as a CSV cell. An apostrophe in front prevents spreadsheets from evaluating a formula."""
-    return f"'{visible(text)}" if text.startswith(_FORMULA) else visible(text)
+    """The text as a CSV cell, without control characters and formulas."""
+    return without_formulas(visible(text))
 
 
 def _escape(match: re.Match[str]) -> str:

@@ -35,13 +35,14 @@ from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
+from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.restore import behind_their_records
 from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflows
-from countermand.settings import PREFIX, Settings, without_password
+from countermand.settings import PREFIX, Settings
 
 _OTHERS = 0o077
 """The permissions of the group and of all other users."""

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Literal, Self, cast
 
 from langchain_core.messages import ToolMessage
-from pydantic import ValidationError
+from pydantic import JsonValue, ValidationError
 from temporalio.client import Client
 
 from countermand._files import reading_file
@@ -15,6 +15,8 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
 from countermand.saga.model.activity_inputs import PriceInput
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.key_formats import require_detector
+from countermand.saga.model.masking import without_keys
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, JsonObject, Outcome, Principal
@@ -27,7 +29,7 @@ from countermand.tools.langchain.results import ExternalResult
 
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
-    "Card numbers, and keys, tokens and passwords under their usual names, are masked. Personal data is not."
+    "Card numbers, keys of known formats, and secrets under their usual names are masked. Personal data is not."
 )
 
 Undo = Literal["none", "done", "nothing to undo", "failed"]
@@ -90,8 +92,27 @@ class Bundle(Frozen):
         return {*self.runs.part_of_graph, *(call.tool for call in (*self.steps, *self.runs.tool_calls))}
 
     def save(self, path: Path) -> None:
-        """Write it as indented JSON."""
-        path.write_text(self.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
+        """Write it as indented JSON. Raises ``ExtraMissing`` without the extra ``secrets``."""
+        require_detector()
+        # The process that has recorded the runs may lack the extra.
+        checked = self.model_validate(_without_keys(self.model_dump(mode="json")))
+        path.write_text(checked.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
+
+
+def _without_keys(value: JsonValue) -> JsonValue:
+    match value:
+        case dict():
+            shown = {without_keys(name): _without_keys(item) for name, item in value.items()}
+            if shown != value:
+                # The exact form of a result is encoded, so a secret in it can't be masked.
+                shown.pop(EXACT_VALUE, None)
+            return shown
+        case list():
+            return [_without_keys(item) for item in value]
+        case str():
+            return without_keys(value)
+        case _:
+            return value
 
 
 async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> Bundle:
@@ -114,7 +135,7 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
         saga=saga_id,
         state=state,
         cause=cause.kind if cause else None,
-        message=cause.message if cause else "",
+        message=str(for_recording(cause.message)) if cause else "",
         served=workflow.workflow_type == GraphTurn.__name__,
         principal=saga.steps[0].call.principal if saga.steps else ANONYMOUS,
         steps=tuple(steps),

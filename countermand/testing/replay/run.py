@@ -13,6 +13,7 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
 from countermand.agents.serving.state import takes_turn_context
 from countermand.application.client import Countermand
+from countermand.saga.model.key_formats import require_detector
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS
@@ -80,6 +81,9 @@ def replay_bundle(
         # A bundle must not be replaced by a run with an injected fault.
         record=record and not fault,
     )
+    if options.record:
+        # Before the real model and the real tools are called.
+        require_detector()
     replay = Replay(load_bundle(path), options)
     report = blocking(replay.run)(graph)
     if options.record and replay.new_bundle is not None:

@@ -19,7 +19,7 @@ from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmRep
 from countermand.agents.turn.ending import Ending
 from countermand.cli.commands.chat.display import show_answer
 from countermand.cli.commands.swarm.report import as_csv, as_html
-from countermand.cli.terminal.console import MAX_LINE, in_json, one_line, print_json, stderr, stdout, visible
+from countermand.cli.terminal.console import MAX_LINE, csv_cell, in_json, one_line, print_json, stderr, stdout, visible
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.saga.model.reports import Cause, CauseKind, Residual
 
@@ -56,6 +56,19 @@ def test_escaped_json_has_the_same_value(value: dict[str, str]) -> None:
 
     assert control_characters(printed) == ""
     assert json.loads(printed) == value
+
+
+@given(st.text(alphabet='a1=+-@,;|"\t\r\n '))
+def test_no_cell_is_a_formula_at_whichever_separator_a_row_is_split(text: str) -> None:
+    csv.writer(report := io.StringIO()).writerow([1, csv_cell(text)])
+
+    for separator in ",;\t|":
+        rows = csv.reader(io.StringIO(report.getvalue(), newline=""), delimiter=separator)
+        assert [cell for row in rows for cell in row if cell.lstrip().startswith(("=", "+", "-", "@"))] == []
+
+
+def test_a_cell_without_a_formula_is_unchanged() -> None:
+    assert csv_cell("ada@example.com; eu-west, a=1") == "ada@example.com; eu-west, a=1"
 
 
 def test_a_long_message_becomes_one_line_of_limited_length() -> None:
@@ -136,7 +149,7 @@ def test_reports_are_safe_for_browsers_and_spreadsheets() -> None:
     (_, row) = csv.reader(io.StringIO(as_csv(REPORT)))
     assert control_characters("".join(row)).strip("\t") == ""
     assert "'=2+5" in row[-3]
-    assert row[-2] == "'\t=cmd|' /C calc'!A0"
+    assert row[-2] == "'\t'=cmd|' /C calc'!A0"
     assert row[0] == "1"
 
 

@@ -3,7 +3,8 @@
 import pytest
 from pydantic import SecretBytes, SecretStr
 
-from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.audit.database import LogTables, open_database
+from countermand.saga.model.errors import AuditError, ToolDeclarationError
 from countermand.saga.model.masking import (
     ADDRESS,
     CARD_NUMBER,
@@ -13,8 +14,10 @@ from countermand.saga.model.masking import (
     masked_json,
     masked_refusal,
     secret_field,
+    without_password,
 )
 from countermand.saga.model.types import Frozen, StepContext
+from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.decorator import read_only
 
 CARDS = [
@@ -187,3 +190,48 @@ def test_a_tool_with_a_secret_result_is_refused_at_import() -> None:
         @read_only
         async def tell_code(_call: StepContext, _args: Harmless) -> Typed:  # pyright: ignore[reportUnusedFunction]
             return Typed(code=SecretStr("42"))
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("postgresql://ada:hunter2@db/x?sslmode=require", "postgresql://…@db/x?sslmode=require"),
+        ("postgresql://ada:a/b@hunter2?#@db/x", "postgresql://…@db/x"),
+        ("postgresql://ada:hunter2;pwd=a@db/x", "postgresql://…"),
+        ("postgresql://db/x?password=a&hunter2", "postgresql://db/x?password=…"),
+        ("postgresql://db/x?password=a@hunter2", "postgresql://…"),
+        ("postgresql:///x?host=db&sslpassword=hunter2", "postgresql:///x?host=db&sslpassword=…"),
+        ("redis://db?Pa%73sword=hunter2", "redis://db?Pa%73sword=…"),
+        ("mssql+pyodbc:///?odbc_connect=PWD%3Dhunter2", "mssql+pyodbc:///?odbc_connect=…"),
+        ("https://hunter2@example.com/?api_key=hunter2", "https://…@example.com/?api_key=…"),
+        ("host=db password = 'a hunter2'", "host=db password =…"),
+        ("ada:hunter2@db:6379", "…@db:6379"),
+        ("sqlite:////home/ada@work/audit.db", "sqlite:////home/ada@work/audit.db"),
+    ],
+)
+def test_a_password_is_hidden_in_any_form_of_url(url: str, shown: str) -> None:
+    assert without_password(url) == shown
+
+
+def test_an_error_of_the_audit_database_does_not_show_its_password() -> None:
+    with pytest.raises(AuditError, match=r"127\.0\.0\.1:1/audit\?password=…: cannot be opened"):
+        open_database("postgresql+psycopg://app@127.0.0.1:1/audit?password=hunter2", LogTables, create=False)
+
+
+@pytest.mark.parametrize(
+    ("name", "url"),
+    [
+        ("audit_database", "postgresql://ada:a@hunter2@db/x"),
+        ("audit_database", "postgresql://ada:a@b:hunter2@db/x"),
+        ("audit_database", "host=db password=hunter2"),
+        ("redis_url", "redis://ada:hunter2/a@db"),
+        ("redis_url", "redis://ada:hunter2#a@db"),
+        ("redis_url", "redis://ada:[hunter2]@db"),
+        ("redis_url", "redis+cluster://ada:a/hunter2@db"),
+    ],
+)
+def test_a_url_whose_password_a_driver_would_show_as_its_host_is_refused(name: str, url: str) -> None:
+    with pytest.raises(SettingsInvalid) as caught:
+        Settings.model_validate({name: url})
+
+    assert "hunter2" not in str(caught.value)

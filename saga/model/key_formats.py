@@ -1,0 +1,78 @@
+"""Finds keys by the formats of their providers, which the package detect-secrets lists (the extra ``secrets``)."""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from typing import cast
+
+from countermand._imports import needs_extra
+
+_NOT_USED = frozenset(
+    {
+        # An address is no secret.
+        "IPPublicDetector",
+        # These match only a part of what ``masking`` finds.
+        "BasicAuthDetector",
+        "JwtTokenDetector",
+        "PrivateKeyDetector",
+        # These go by a name, as ``masking`` does, and are very slow for some texts.
+        "CloudantDetector",
+        "IbmCloudIamDetector",
+        "IbmCosHmacDetector",
+        "NpmDetector",
+        "SoftlayerDetector",
+    }
+)
+
+_SHORTEST_KEY = 12
+_LONGEST_KEY = 256
+_REST_OF_KEY = re.compile(r"[\w+/=.-]*")
+
+
+def require_detector() -> None:
+    """Raise ``ExtraMissing`` unless the extra is installed."""
+    with needs_extra("secrets", "writing a bundle"):
+        import_module("detect_secrets")
+
+
+def find_keys(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each key; they may overlap. Without the extra, it finds none."""
+    if len(text) < _SHORTEST_KEY:
+        return
+    for pattern in _patterns():
+        position = 0
+        while position < len(text):
+            # Some patterns take quadratic time, so they search in short windows that overlap.
+            found = pattern.search(text, position, position + 3 * _LONGEST_KEY)
+            if found is None:
+                position += 2 * _LONGEST_KEY
+                continue
+            start, position = _whole_key(found)
+            yield start, position
+
+
+def _whole_key(found: re.Match[str]) -> tuple[int, int]:
+    """The span of a key. A pattern may include the delimiters around it, or end before the key does."""
+    delimiters = " \t\r\n\"'=:"
+    start = found.end() - len(found[0].lstrip(delimiters))
+    end = found.start() + len(found[0].rstrip(delimiters))
+    rest = _REST_OF_KEY.match(found.string, end)
+    return start, rest.end() if rest else end
+
+
+@cache
+def _patterns() -> list[re.Pattern[str]]:
+    if find_spec("detect_secrets") is None:
+        return []
+    from detect_secrets.core.plugins.util import get_mapping_from_secret_type_to_class  # noqa: PLC0415 - optional
+    from detect_secrets.plugins.base import RegexBasedDetector  # noqa: PLC0415 - optional
+
+    # The other detectors go by entropy, and would mask the ids that a replay needs.
+    detectors = [
+        detector()
+        for detector in get_mapping_from_secret_type_to_class().values()
+        if issubclass(detector, RegexBasedDetector) and detector.__name__ not in _NOT_USED
+    ]
+    return [pattern for detector in detectors for pattern in cast("list[re.Pattern[str]]", detector.denylist)]
