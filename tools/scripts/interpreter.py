@@ -26,7 +26,9 @@ from pydantic_monty import (
 )
 
 from countermand.saga.model.activity_inputs import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, TEXT_BYTES
 from countermand.saga.model.types import JSON_OBJECT
+from countermand.tools.scripts.values import Budget, TooLarge
 
 MAX_PRINTED = 10_000
 """Bytes that a script may print."""
@@ -64,26 +66,37 @@ def run_to_next_call(script: str, answered: Sequence[AnsweredCall] = ()) -> Scri
             return _run(session, script, answered)
         except MontyRuntimeError as error:
             lines = [frame.line for frame in error.traceback()]
-            return ScriptProgress(error=(f"line {lines[-1]}: " if lines else "") + error.display("type-msg"))
+            place = f"line {lines[-1]}: " if lines else ""
+            return _failed(place + error.display("type-msg"))
         except MontyCrashedError:
             return ScriptProgress(error="the interpreter crashed, or did not stop in time")
-        except MontyError as error:
-            return ScriptProgress(error=str(error))
+        except (MontyError, TooLarge) as error:
+            return _failed(str(error))
+
+
+def _failed(error: str) -> ScriptProgress:
+    return ScriptProgress(error=error if len(error) <= TEXT_BYTES else f"{error[:TEXT_BYTES]} …")
 
 
 def _run(session: MontySession, script: str, answered: Sequence[AnsweredCall]) -> ScriptProgress:
     printed = CollectString(max_bytes=MAX_PRINTED)
     state = session.feed_start(script, print_callback=printed)
     earlier = iter(answered)
+    # One payload carries all earlier calls to the next run.
+    arguments = Budget("the arguments of its calls", LARGEST_MAX_BYTES)
     while True:
         match state:
             case MontyComplete():
-                return ScriptProgress(output=_as_json(state.output), printed=printed.output)
+                output = state.output
+                Budget("the value of its last line", MAX_BYTES).spend(output)
+                return ScriptProgress(output=_as_json(output), printed=printed.output)
             case NameLookupSnapshot():
                 state = state.resume()
             case FunctionSnapshot(is_os_function=True):
                 state = state.resume_not_handled()
             case FunctionSnapshot():
+                arguments.spend(state.function_name)
+                arguments.spend(state.kwargs)
                 try:
                     call = _host_call(state)
                 except TypeError as error:

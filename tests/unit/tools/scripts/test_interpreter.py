@@ -3,7 +3,7 @@
 import pytest
 
 from countermand.saga.model.activity_inputs import AnsweredCall, HostCall, ScriptProgress
-from countermand.tools.scripts.interpreter import run_to_next_call
+from countermand.tools.scripts.interpreter import MAX_PRINTED, run_to_next_call
 
 
 def test_a_script_pauses_at_each_call_and_continues_with_the_answers() -> None:
@@ -52,3 +52,40 @@ def test_a_script_that_makes_another_call_than_before_ends() -> None:
 )
 def test_a_script_is_limited_and_reaches_nothing_outside(script: str, error: str) -> None:
     assert error in str(run_to_next_call(script).error)
+
+
+@pytest.mark.parametrize("use", ["x", "pay(amount=x)", "try:\n    pay(amount=x)\nexcept Exception:\n    pass"])
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        ("x = ['a' * 100_000] * 10_000", "larger than"),
+        ("x = [b'a' * 100_000] * 10_000", "larger than"),
+        ("x = ['a' * 1_000]\nfor _ in range(50): x = {1: x, 2: (x,)}", "larger than"),
+        ("x = ['a' * 1_000]\nfor _ in range(50): x = [x, x]", "larger than"),
+        ("x = []\nfor _ in range(100_000): x = [x]", "deeper than"),
+        ("x = 1 << 1_000_000", "an integer has more than"),
+        ("x = [ValueError('a' * 100_000)] * 10_000", "larger than"),
+        ("class A: pass\nx = A()\nx.texts = ['a' * 100_000] * 10_000", "larger than"),
+        ("import collections\nx = [collections.namedtuple('P', 'a' * 100_000)(1)] * 10_000", "larger than"),
+    ],
+)
+def test_a_value_is_measured_before_it_is_expanded(value: str, error: str, use: str) -> None:
+    assert error in run_to_next_call(f"{value}\n{use}").error
+
+
+def test_a_large_value_within_the_limit_is_returned() -> None:
+    assert run_to_next_call("['a' * 1_000] * 200").output == ["a" * 1_000] * 200
+
+
+def test_the_arguments_of_all_calls_are_limited_together() -> None:
+    earlier = AnsweredCall(call=HostCall(tool="note", args={"text": "a" * 500_000}))
+
+    assert "larger than" in run_to_next_call("while True: note(text='a' * 500_000)", [earlier]).error
+
+
+@pytest.mark.parametrize("script", ["raise ValueError('a' * 10**6)", "{}['a' * 10**6]", "print('a' * 10**6)"])
+def test_errors_and_printed_output_are_short(script: str) -> None:
+    progress = run_to_next_call(script)
+
+    assert 0 < len(progress.error) < 1_100
+    assert len(progress.printed) <= MAX_PRINTED
