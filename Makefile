@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-live test-system system-programs unit coverage simulate programs crash shapes proofs histories bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs histories bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -109,6 +109,9 @@ simulate: $(DEV) ## 100,000 simulated sagas with random faults (minutes)
 programs: $(DEV) ## 20,000 generated LangGraph programs with random faults (half an hour)
 	$(BIN)/python -m pytest -n auto --full tests/integration/programs/test_seeds.py
 
+fuzz: $(DEV) ## search for crashes and superlinear time, ten minutes a target; or TARGETS=masking FUZZ_SECONDS=60
+	$(BIN)/python -m tests.fuzz.fuzzer --seconds $(or $(FUZZ_SECONDS),600) $(TARGETS)
+
 crash: system-programs ## the full crash and soak matrices (slow)
 	$(BIN)/python -m pytest --full
 
@@ -156,8 +159,8 @@ PROJECTS = pyproject.toml $(DEMO)/pyproject.toml requirements/build.in
 # The largest set comes first, so that the others get versions that work with every extra.
 pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes the newest versions
 	$(COMPILE) --all-extras --group dev -o requirements/dev.txt $(PROJECTS)
-	$(COMPILE) --extra embedded --extra web --extra prices -c requirements/dev.txt -o requirements/embedded.txt $(PROJECTS)
-	$(COMPILE) $(addprefix --extra ,mcp notifications postgres prices scripts telemetry web) -c requirements/dev.txt -o requirements/image.txt $(PROJECTS)
+	$(COMPILE) --extra embedded --extra web --extra prices --extra secrets -c requirements/dev.txt -o requirements/embedded.txt $(PROJECTS)
+	$(COMPILE) $(addprefix --extra ,mcp notifications postgres prices scripts secrets telemetry web) -c requirements/dev.txt -o requirements/image.txt $(PROJECTS)
 	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
 
 clean: ## remove .venv and caches

@@ -41,6 +41,9 @@ MAX_FILE_BYTES = 64_000_000
 MAX_QUOTED = 60
 """Characters of an invalid value that an error repeats."""
 
+_MAX_LISTED = 10
+"""Lines with the same id that an error names."""
+
 _LINE_END = re.compile(r"\r\n|\r|\n")
 _RECODE = "save it as UTF-8 text, or pass --encoding"
 _DELIMITERS = ",;\t"
@@ -199,12 +202,12 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
     if (nul := text.find("\0")) >= 0:
         number = len(_LINE_END.findall(text[:nul])) + 1
         raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: {_RECODE}")
-    parser = _Parser(pack, prompt)
+    parser = _Parser(pack, prompt, name)
     if _is_csv(name, text):
-        parser.parse_csv(text, name)
+        parser.parse_csv(text)
     else:
-        parser.parse_jsonl(_LINE_END.split(text), name)
-    return parser.batch(name)
+        parser.parse_jsonl(_LINE_END.split(text))
+    return parser.batch()
 
 
 def _is_csv(name: str, text: str) -> bool:
@@ -217,7 +220,8 @@ def _is_csv(name: str, text: str) -> bool:
 class _Parser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self, pack: Pack, prompt: str | None) -> None:
+    def __init__(self, pack: Pack, prompt: str | None, name: str) -> None:
+        self._name = name
         self._prompt = prompt
         self._in_prompt = [_field_name(field) for field in _PLACEHOLDER.findall(prompt or "")]
         self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
@@ -228,20 +232,20 @@ class _Parser:
         self._occurrences: Counter[str] = Counter()
         self._bad: list[BadLine] = []
 
-    def batch(self, name: str) -> Batch:
+    def batch(self) -> Batch:
         if not self._lines and not self._bad:
-            raise BatchInvalid(f"{name}: the file is empty: write one request per line")
+            raise BatchInvalid(f"{self._name}: the file is empty: write one request per line")
         lines = self._distinct()
         if len(lines) > MAX_LINES:
-            raise BatchInvalid(f"{name}: it has {len(lines):,} lines, but the limit is {MAX_LINES:,}: split it")
+            raise BatchInvalid(f"{self._name}: it has {len(lines):,} lines, but the limit is {MAX_LINES:,}: split it")
         return Batch(lines=tuple(lines), bad=tuple(sorted(self._bad, key=lambda bad: bad.number)))
 
-    def parse_jsonl(self, lines: Sequence[str], name: str) -> None:
+    def parse_jsonl(self, lines: Sequence[str]) -> None:
         filled = ((number, line) for number, line in enumerate(lines, start=1) if line.strip())
         for index, (number, line) in enumerate(each for each in filled if self._is_readable(*each)):
             if index == 0 and line.strip() in {"[", "{"}:
                 raise BatchInvalid(
-                    f"{name}:{number}: the JSON spans several lines: write one object per line "
+                    f"{self._name}:{number}: the JSON spans several lines: write one object per line "
                     "(jq -c '.[]' converts an array)"
                 )
             try:
@@ -249,17 +253,17 @@ class _Parser:
             except InvalidJsonLine as error:
                 self._refuse(number, "line", str(error))
 
-    def parse_csv(self, text: str, name: str) -> None:
-        rows = _rows(text, name)
+    def parse_csv(self, text: str) -> None:
+        rows = _rows(text, self._name)
         if (first := next(rows, None)) is None:
             return
-        header = self._header(first[1], f"{name}:{first[0]}")
+        header = self._header(first[1], f"{self._name}:{first[0]}")
         used = {"id", *self._in_prompt} if self._prompt else {*header}
         for number, row in rows:
             if len(row) < len(header):
                 raise BatchInvalid(
-                    f"{name}:{number}: the row has {len(row)} of {len(header)} cells, so it may be the rest of the "
-                    "one above: add its empty cells, or quote the cell that has a line break"
+                    f"{self._name}:{number}: the row has {len(row)} of {len(header)} cells, so it may be the rest of "
+                    "the one above: add its empty cells, or quote the cell that has a line break"
                 )
             if not self._is_readable(number, ",".join(row)):
                 continue
@@ -360,7 +364,14 @@ class _Parser:
         return True
 
     def _refuse(self, number: int, field: str, reason: str) -> None:
-        self._bad.append(BadLine(number=number, field=field[:80], reason=" ".join(reason.split())[:300]))
+        if len(self._bad) == MAX_LINES:
+            # A file of short, invalid lines would need a thousand times its size in memory.
+            first = self._bad[0]
+            raise BatchInvalid(
+                f"{self._name}: it has over {MAX_LINES:,} errors: correct line {first.number} first ({first.reason})"
+            )
+        shown = masked(" ".join(reason.split()))
+        self._bad.append(BadLine(number=number, field=field[:80], reason=shown[:300]))
 
     def _distinct(self) -> list[Line]:
         """Return one line per id. Lines that share an id but differ are all refused, since the intent is unclear."""
@@ -374,10 +385,11 @@ class _Parser:
             if len(same) == 1 or (len({line.content for line in same}) == 1 and not without_id):
                 distinct.append(same[0])
                 continue
+            problem = "one of them gives no id" if without_id else "their contents differ"
             for line in same:
-                others = ", ".join(str(number) for number in sorted(numbers - {line.number}))
-                problem = "one of them gives no id" if without_id else "their contents differ"
-                self._refuse(line.number, "id", f"line {others} has the same id, {line.id!r}, but {problem}")
+                others = ", ".join(str(other.number) for other in same[:_MAX_LISTED] if other is not line)
+                more = " and more" if len(same) > _MAX_LISTED else ""
+                self._refuse(line.number, "id", f"line {others}{more} has the same id, {line.id!r}, but {problem}")
         return distinct
 
 

@@ -258,3 +258,14 @@ def test_an_invalid_file_is_refused_in_one_line(content: bytes, name: str, reaso
         read(content, name)
     assert re.match(rf"{name}:(\d+:)? ", str(refused.value))
     assert "\n" not in str(refused.value)
+
+
+def test_a_file_with_too_many_errors_is_refused_as_a_whole() -> None:
+    with pytest.raises(BatchInvalid, match="over 100,000 errors: correct line 1 first"):
+        read("1\n" * (MAX_LINES + 1))
+
+
+def test_an_error_does_not_repeat_a_card_number() -> None:
+    (bad,) = read(line(plan=CARDS[0])).bad
+
+    assert CARDS[0] not in bad.reason

@@ -1,0 +1,112 @@
+"""What is fuzzed. A target takes any bytes, and raises only if it has found a fault."""
+
+import io
+import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from pydantic import JsonValue
+
+from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
+from countermand.saga.model.cells import without_formulas
+from countermand.saga.model.masking import masked_for_file, masked_for_log, masked_json, without_password
+from countermand.saga.model.values import well_formed_texts
+from countermand.saga.model.wording import as_one_line
+from order_desk.pack import DEMO
+
+
+@dataclass(frozen=True)
+class Target:
+    """A function to fuzz.
+
+    Attributes:
+        run: Takes an input.
+        seeds: Inputs to begin with.
+        words: Bytes that the fuzzer inserts. It can't see into regular expressions, so list what they look for.
+    """
+
+    run: Callable[[bytes], object]
+    seeds: Sequence[bytes]
+    words: Sequence[bytes] = ()
+
+
+def _as_value(text: str) -> JsonValue:
+    try:
+        return well_formed_texts(json.loads(text))
+    except (ValueError, RecursionError):
+        return text
+
+
+_MASKS: Sequence[Callable[[str], object]] = (
+    masked_for_log,  # It calls masked_refusal, which calls masked.
+    lambda text: masked_json(_as_value(text)),
+    lambda text: masked_for_file(_as_value(text)),
+    masked_for_file,
+    without_password,
+    without_formulas,
+    as_one_line,
+)
+
+_TEXTS = (
+    b"card 4242 4242 4242 4242 12/28, DE89 3704 0044 0532 0130 00, run-56e4cd570c7d47539399622721e66920",
+    b"eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.c2ln eyJ-eyJ- sk-proj-abcdefghij0123456789 tok_visa ada@example.com",
+    b"-----BEGIN PRIVATE KEY-----\nMC4CAQAw\n-----END PRIVATE KEY-----",
+    b"postgresql://ada:pa/ss@db:5432/x?sslmode=require&password=a   https://example.com/?sig=1;=2+5",
+    b'Authorization: Digest a="b"\nCookie: a=b\ncurl -u a:b --api-key c <token>d</token> password = \\"e\\"',
+    b'{"credentials": {"a": ["b", 1]}, "h": [["x-api-key", "c"]], "e": {"name": "TOKEN", "value": "d"}}',
+    b"SG.aaaaaaaaaaaaaaaaaaaaaa.bbbb xoxb-1-2-a //registry/:_authToken=npm_a aws_key='a' cloudant_pw = 1 AKCabc",
+)
+
+_WORDS_OF_MASKS = (
+    b"eyJ sk- ghp_ AKIA AIza xoxb- glpat- pypi- -----BEGIN -----END PRIVATE KEY----- :// @ bearer authorization: "
+    b'cookie: password secret token credentials auth value name \\" %3D => </ -- 4242 tok_ https:// aws softlayer iam'
+)
+
+
+def mask(data: bytes) -> None:
+    """The first byte chooses the function."""
+    if data:
+        _MASKS[data[0] % len(_MASKS)](data[1:].decode(errors="surrogateescape"))
+
+
+_READINGS = [
+    (name, encoding, prompt)
+    for name in ("a.jsonl", "a.csv", "a")
+    for encoding in ("utf-8", "cp1252", "utf-16")
+    for prompt in (None, "Refund {order}")
+]
+
+_FILES = (
+    b'{"id": "a", "text": "hello", "model": "stub", "max_attempts": 2}\n{"id": "a", "text": "other"}\n',
+    b'{"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}\n',
+    b'{"order": 1.5e3, "id": [{"\\ud800": null}]}\n[\n',
+    b'id,text\na,"two\nlines"\na,4242 4242 4242 4242\n',
+    b"\xef\xbb\xbfsep=;\r\nplan;region;email;hostname\r\nsmall;eu-west;ada@example.com;ada.example.dev\r\n",
+    b"order\tid\t\n1.2E+15\t#N/A\t\n7\tb\t\n",
+    "text\nhello\n".encode("utf-16"),
+)
+
+
+def read_batch_file(data: bytes) -> None:
+    """The first byte chooses the file's name, its encoding and the prompt."""
+    if not data:
+        return
+    name, encoding, prompt = _READINGS[data[0] % len(_READINGS)]
+    with suppress(BatchInvalid):
+        # The page and the workflow get it as JSON.
+        read_batch(io.BytesIO(data[1:]), DEMO, name=name, encoding=encoding, prompt=prompt).model_dump_json()
+
+
+def _with_each_choice(choices: int, inputs: Sequence[bytes]) -> list[bytes]:
+    return [bytes([choice]) + data for choice in range(choices) for data in inputs]
+
+
+TARGETS = {
+    "masking": Target(mask, _with_each_choice(len(_MASKS), _TEXTS), _WORDS_OF_MASKS.split()),
+    "batch_file": Target(
+        read_batch_file,
+        _with_each_choice(len(_READINGS), _FILES),
+        b'"id" "text" "model" "max_attempts" order stub: script: openai: sep= \\ud800 \\u0000 NaN 1e999'.split(),
+    ),
+}
