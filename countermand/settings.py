@@ -94,8 +94,12 @@ def _redis_url(url: str) -> str:
     return url
 
 
-def _database(place: str) -> str:
-    """Check a database's URL. Anything without ``://`` is the path of a SQLite file."""
+def database_location(place: str) -> str:
+    """Check a database's URL. Anything without ``://`` is the path of a SQLite file.
+
+    Raises:
+        ValueError: It is invalid. The message does not contain the URL.
+    """
     if "://" not in place and without_password(place) != place:
         raise ValueError(_NO_DATABASE)
     if "://" in place:
@@ -285,12 +289,12 @@ class Settings(BaseSettings):
         description="What separates the scripts of the tool `run_script` from the worker: `vm`, "
         "`firecracker` (unverified), or for development `shared-kernel`. If it is not available, scripts are refused.",
     )
-    audit_database: Annotated[str, AfterValidator(_database)] = Field(
+    audit_database: Annotated[str, AfterValidator(database_location)] = Field(
         default="",
         description="The audit log's database: a file, or a SQLAlchemy URL that all workers share. "
         "By default a file in the state folder.",
     )
-    audit_salts: Annotated[str, AfterValidator(_database)] = Field(
+    audit_salts: Annotated[str, AfterValidator(database_location)] = Field(
         default="", description="The database of the audit log's salts, in the same form; never the same database."
     )
     audit_witness: str = Field(

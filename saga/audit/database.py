@@ -37,6 +37,7 @@ from countermand._files import make_private_folder
 from countermand._imports import install_command
 from countermand.saga.audit.chain import Lookup, Node, TreeHead, inclusion_ranges, nodes_of, range_hash
 from countermand.saga.model.errors import AuditError
+from countermand.saga.model.masking import without_password
 
 _WRITE = "countermand_write"
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
@@ -177,6 +178,15 @@ class CountRow(LogTables):
     sagas: Mapped[int]
 
 
+class SignInRow(LogTables):
+    """A browser's session on the page, by the SHA-256 of its random id. ``expires`` is in seconds since 1970."""
+
+    __tablename__ = "web_sign_ins"
+
+    digest: Mapped[str] = mapped_column(String(64), primary_key=True)
+    expires: Mapped[int] = mapped_column(BigInteger, index=True)
+
+
 class SaltTables(DeclarativeBase):
     """The salts, in a separate database: a deleted salt is gone, however many copies of the log exist."""
 
@@ -200,7 +210,7 @@ def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: b
         url = make_url(text if "://" in text else f"sqlite:///{Path(text).absolute()}")
     except ArgumentError as error:
         raise AuditError("invalid database URL for the audit log: use a file path or postgresql+psycopg://…") from error
-    name = url.render_as_string(hide_password=True)
+    name = without_password(str(url))
     sqlite = url.get_backend_name() == "sqlite"
     if sqlite:
         _prepare_file(Path(url.database or ""), create=create)
@@ -243,7 +253,7 @@ def reading(engine: Engine) -> Generator[Connection]:
         with engine.connect().execution_options(**snapshot) as connection:
             yield connection
     except DBAPIError as error:
-        name = engine.url.render_as_string(hide_password=True)
+        name = without_password(str(engine.url))
         raise AuditError(f"{name}: cannot be read as an audit log: {str(error.orig).splitlines()[0]}") from error
 
 

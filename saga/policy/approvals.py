@@ -16,6 +16,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import bounded_gather, if_found, owner_query
+from countermand.saga.model.accounts import may_be_same_person
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.policy import Money, Policy
@@ -199,7 +200,7 @@ class Approvals:
             raise ApplicationError(f"unknown approval {decision.id!r}")
         if decision.digest != request.digest:
             raise ApplicationError(f"{decision.id}: the tool or the arguments differ from the call that was reviewed")
-        if granted and decision.by == request.requester:
+        if granted and request.requester and may_be_same_person(decision.by, request.requester):
             raise ApplicationError(f"{decision.id}: {decision.by} requested it, so another person must approve it")
         if not is_signed(decision.signed_content(granted=granted), decision.signature, self._approver):
             raise ApplicationError(f"{decision.id}: {NOT_SIGNED} 'countermand approvals'")

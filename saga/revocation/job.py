@@ -27,6 +27,7 @@ from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import StoredData, read_start_input
 from countermand.saga.history.runs import read_closed, read_execution
+from countermand.saga.model.accounts import may_be_same_person
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
 from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
 from countermand.saga.model.outlook import Outlook, mark
@@ -191,7 +192,7 @@ class RevocationJob:
         status = self._status
         if status.phase not in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}:
             raise ApplicationError(f"{status.id} is {status.phase}, so it can't be confirmed")
-        is_same_person = _person(confirmation.by) == _person(status.requester)
+        is_same_person = may_be_same_person(_account(confirmation.by), _account(status.requester))
         if status.four_eyes and is_same_person and status.confirmation is None:
             raise ApplicationError(f"four_eyes: another person than its requester has to confirm {status.id}")
 
@@ -287,8 +288,8 @@ class RevocationJob:
         await workflow.execute_child_workflow(StoredData.run, page, id=page_id(self._status.id, kind, number))
 
 
-def _person(actor: str) -> str:
-    return actor.partition(":")[2].casefold()
+def _account(actor: str) -> str:
+    return actor.partition(":")[2]
 
 
 def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) -> Previewed:

@@ -12,7 +12,7 @@ from pydantic import JsonValue
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.cli.options.sagas import SagaId, temporal_client
 from countermand.cli.terminal import interruption
-from countermand.cli.terminal.console import ERROR, Json, print_json, stdout
+from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, stdout
 from countermand.runtime.audit_log import log_location, salts_location
 from countermand.saga.audit.checks import Verification, read_leaf
 from countermand.saga.audit.database import read_log
@@ -29,7 +29,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import final_states
-from countermand.settings import Settings
+from countermand.settings import Settings, database_location
 
 audit = App(name="audit")
 
@@ -133,7 +133,8 @@ def forget(
 
     Example: countermand audit forget chat-1a2b3c4d/t1
     """
-    with closing(Salts(salts or salts_location(Settings()), create=False)) as store:
+    place = _checked("--salts", salts) if salts else salts_location(Settings())
+    with closing(Salts(place, create=False)) as store:
         if not store.forget(saga):
             raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
     if as_json:
@@ -198,7 +199,14 @@ async def _known_to_temporal() -> list[tuple[str, SagaState]]:
 
 
 def _log(place: str | None) -> str | Path:
-    return place or log_location(Settings())
+    return _checked("--log", place) if place else log_location(Settings())
+
+
+def _checked(option: str, place: str) -> str:
+    try:
+        return database_location(place)
+    except ValueError as error:
+        raise CommandError(f"{option}: {error}", USAGE) from None
 
 
 def _print_verification(checked: Verification, *, as_json: bool) -> None:

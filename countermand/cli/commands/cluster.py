@@ -43,6 +43,7 @@ from countermand.saga.audit.entries import RestoreEntry
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
 from countermand.saga.audit.log import Salts
 from countermand.saga.audit.verify import RESTORES
+from countermand.saga.model.accounts import has_issuer
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
 from countermand.saga.model.wording import counted
@@ -50,7 +51,7 @@ from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
 from countermand.saga.recovery.stuck import StrandedStep, stranded_steps
-from countermand.servers.access.users import Role, User, account_named, token_hash
+from countermand.servers.access.users import Role, User, account_of, is_id, tenant_of, token_hash
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
 
@@ -286,10 +287,11 @@ async def _findings() -> tuple[Finding, ...]:
 
 @admin.command
 async def forget(
-    user: Annotated[str, Parameter(help="The user's account, or their name at the identity provider.")],
+    user: Annotated[str, Parameter(help="The user's account, or with --issuer their name at that provider.")],
     /,
     *,
     tenant: Annotated[str, Parameter(help="The user's tenant.")] = "default",
+    issuer: Annotated[str, Parameter(help="The OpenID Connect provider that signs the user in.")] = "",
     json_output: Json = False,
 ) -> int:
     """Erase a user's conversations and sagas for good; their orders can no longer be revoked.
@@ -299,6 +301,8 @@ async def forget(
     Example: countermand admin forget ada --tenant acme
     """
     settings = Settings()
+    account = _account_to_forget(user, issuer, settings)
+    tenant_id = tenant if is_id(tenant) else tenant_of(tenant)
     async with (
         use_servers(settings, notify=print_progress) as endpoints,
         Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
@@ -308,9 +312,7 @@ async def forget(
             closing(Salts(salts_location(settings), create=False)) as salts,
             closing(open_checkpoints(settings)) as threads,
         ):
-            erased = await erasure.forget(
-                client, redis, salts, threads, user=account_named(user), tenant=account_named(tenant)
-            )
+            erased = await erasure.forget(client, redis, salts, threads, user=account, tenant=tenant_id)
     if json_output:
         print_json(erased.model_dump(mode="json"))
     elif erased.conversations or erased.batches or erased.sagas:
@@ -320,7 +322,21 @@ async def forget(
         )
     else:
         stdout().print(f"Nothing is stored about {user} in the tenant {tenant}.")
+    if not has_issuer(account):
+        stderr().print(f"An identity provider's user named {user} has another account: erase it with --issuer URL.")
     return 0
+
+
+def _account_to_forget(user: str, issuer: str, settings: Settings) -> str:
+    if issuer and not issuer.startswith(("http://", "https://")):
+        raise CommandError(f"--issuer {issuer}: give the provider's URL, as in COUNTERMAND_OIDC_ISSUER", USAGE)
+    if issuer:
+        return account_of(issuer, user)
+    if is_id(user):
+        return user
+    if not settings.oidc_issuer:
+        raise CommandError(f"{user!r} is no account: add --issuer with the URL of the user's identity provider", USAGE)
+    return account_of(settings.oidc_issuer, user)
 
 
 # ``countermand admin token``: create a user with a static token.

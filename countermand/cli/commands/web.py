@@ -4,7 +4,7 @@ import hmac
 import logging
 import os
 import re
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from typing import Annotated
 from urllib.parse import quote, urlsplit
 
@@ -21,9 +21,11 @@ from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.payloads.encryption import load_cipher
+from countermand.runtime.audit_log import log_location
 from countermand.runtime.client import connect, load_approver, options_of
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import Endpoints, access_secret, make_folder
+from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import Role, User
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
@@ -91,6 +93,7 @@ async def web(
             state_folder=settings.state_folder,
             door=door,
             secret=secret,
+            sign_ins=stack.enter_context(closing(SignIns(log_location(settings)))),
             callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
             simulator=simulator,

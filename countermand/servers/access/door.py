@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User, token_hash
+from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User, is_id, token_hash
 
 
 @dataclass(frozen=True)
@@ -29,6 +29,10 @@ class Door:
         if self.provider is None or "." not in token:
             raise NotSignedIn("the token is unknown" if token else "sign in, or send 'Authorization: Bearer TOKEN'")
         return await self.provider.verify(token)
+
+    def account_named(self, name: str) -> str:
+        """The account that an operator has typed. What can't be one, such as an address, is a name at the provider."""
+        return self.provider.account_of(name) if self.provider and not is_id(name) else name
 
     def admit(self, user: User, permission: Permission) -> None:
         """Count a request, and check that the user's role allows it. Raises ``Denied``."""

@@ -15,7 +15,7 @@ from joserfc.jws import JWSRegistry
 from pydantic import BaseModel, JsonValue
 
 from countermand.saga.model.wording import as_one_line
-from countermand.servers.access.users import Denied, NotSignedIn, Role, User, account_of
+from countermand.servers.access.users import Denied, NotSignedIn, Role, User, account_of, tenant_of
 from countermand.settings import Settings
 
 # Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
@@ -56,6 +56,10 @@ class IdentityProvider:
         )
         self._keys = KeySet([])
         self._keys_read = -math.inf
+
+    def account_of(self, name: str) -> str:
+        """The account of the user who has this name at the provider."""
+        return account_of(self._settings.oidc_issuer, name)
 
     async def verify(self, token: str) -> User:
         """The user of a bearer JWT.
@@ -112,8 +116,8 @@ class IdentityProvider:
         # A deployment that names the claim has tenants, so a token without it belongs to none of them.
         has_tenant = "oidc_tenant_claim" in settings.model_fields_set or settings.oidc_tenant_claim in claims
         return User(
-            name=_account(claims, settings.oidc_user_claim),
-            tenant=_account(claims, settings.oidc_tenant_claim) if has_tenant else "default",
+            name=self.account_of(_name_in(claims, settings.oidc_user_claim)),
+            tenant=tenant_of(_name_in(claims, settings.oidc_tenant_claim)) if has_tenant else "default",
             role=roles[-1] if roles else Role.CUSTOMER,
             display_name=str(claims.get("name") or claims.get("email") or "")[:100],
             expires=float(str(claims["exp"])) + _CLOCK_SKEW,
@@ -139,8 +143,8 @@ def _claim(claims: Mapping[str, JsonValue], name: str) -> JsonValue:
     return _claim(inner, rest) if isinstance(inner, dict) else None
 
 
-def _account(claims: Mapping[str, JsonValue], name: str) -> str:
+def _name_in(claims: Mapping[str, JsonValue], name: str) -> str:
     value = _claim(claims, name)
     if type(value) not in {str, int} or value == "":
         raise Denied(f"the token needs the claim {name!r}, with one name as its value")
-    return account_of(str(value))
+    return str(value)

@@ -18,12 +18,14 @@ from temporalio.client import Client
 
 from countermand.saga.history.requests import owner_in
 from countermand.saga.history.runs import describe_workflow, read_closed
+from countermand.saga.model.accounts import has_issuer, issuer_mark
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import SWARM, saga_id_of
 from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
 from countermand.saga.model.wording import as_one_line
 
 _DERIVED = "sha256-"
+_LONGEST_ID = 64
 
 SESSION_TYPE, SWARM_TYPE = "ChatSession", "Swarm"
 
@@ -151,19 +153,29 @@ class User(Frozen):
             raise NotFound(subject)
 
 
-def account_of(claim: str) -> str:
-    """The id for a provider's name of a user or tenant: the name if it is a valid id, else its digest.
+def account_of(issuer: str, claim: str) -> str:
+    """The account of an identity provider's user: their name or its digest, and the provider's mark.
 
-    So no e-mail address is in the audit log, and no two names have the same id.
+    So no e-mail address is in the audit log, and no other user has this account, whoever has signed them in.
     """
-    if re.fullmatch(ID_PATTERN, claim) and not claim.startswith(_DERIVED):
+    mark = issuer_mark(issuer)
+    return _id_of(claim, _LONGEST_ID - len(mark)) + mark
+
+
+def tenant_of(claim: str) -> str:
+    """The id for a provider's name of a tenant. It has no mark, since users with tokens share their tenant."""
+    return _id_of(claim, _LONGEST_ID)
+
+
+def _id_of(claim: str, longest: int) -> str:
+    if is_id(claim) and len(claim) <= longest and not claim.startswith(_DERIVED):
         return claim
     return _DERIVED + hashlib.sha256(claim.encode(errors="backslashreplace")).hexdigest()[:32]
 
 
-def account_named(name: str) -> str:
-    """Return the account id for a name that an operator typed: either the id, or the identity provider's name."""
-    return name if re.fullmatch(ID_PATTERN, name) else account_of(name)
+def is_id(name: str) -> bool:
+    """Whether a name can be an account or a tenant as it is."""
+    return bool(re.fullmatch(ID_PATTERN, name))
 
 
 # Who owns a saga, a conversation or a batch. None: it does not exist, or the id is that of something else.
@@ -283,6 +295,8 @@ def load_users(path: Path) -> dict[str, User]:
     }
     if not users:
         raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand admin token'")
+    if reserved := next(filter(has_issuer, accounts), None):
+        raise UsersInvalid(f"users {path}: {reserved!r} is the account of an identity provider's user: rename it")
     if len(users) < len(accounts):
         raise UsersInvalid(
             f"users {path}: two users have the same token: create another with 'countermand admin token'"

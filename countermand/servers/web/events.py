@@ -10,14 +10,16 @@ from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 from temporalio.client import Client
 
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
-from countermand.servers.access.users import NotFound, NotSignedIn, Permission, TooManyRequests
+from countermand.servers.access.users import Denied, NotFound, Permission
 from countermand.servers.web import actions, inbox, orders, sessions, swarms
 from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
 from countermand.servers.web.live import Source, Table, repeated
 from countermand.servers.web.sagas import follow_page
 from countermand.servers.web.sessions import SessionReader
+from countermand.servers.web.sign_in import user_of
 from countermand.servers.web.site import Call
 
 MAX_TOPICS = 8
@@ -43,7 +45,8 @@ async def _saga(call: Call, permission: Permission, saga: str) -> Source:
 
 
 async def _sagas(call: Call, permission: Permission, query: str) -> Source:
-    scope, search = call.user.scope(permission), Search.model_validate(dict(parse_qsl(query)))
+    scope = call.user.scope(permission)
+    search = orders.with_account(call, Search.model_validate(dict(parse_qsl(query))))
     read = partial(orders.follow, call.site.client, scope, search, with_errors=call.user.sees_errors)
     return Source(f"sagas {scope} {search} {call.user.sees_errors}", repeated(read))
 
@@ -90,7 +93,7 @@ async def open_topic(call: Call, name: str) -> Source:
 
 
 async def stream(call: Call, _given: Unread) -> Response:
-    """Follow the topics of the query until the user's token expires."""
+    """Follow the topics of the query until the user's token expires, or they sign out."""
     names = [*dict.fromkeys(call.request.query_params.getlist("topic"))][:MAX_TOPICS]
     sources = {name: await open_topic(call, name) for name in names}
     # Check the quota before the stream starts, while a refusal can still be sent as an HTTP status.
@@ -99,8 +102,10 @@ async def stream(call: Call, _given: Unread) -> Response:
 
 
 async def _events(call: Call, sources: Mapping[str, Source]) -> AsyncGenerator[dict[str, str]]:
-    with suppress(TooManyRequests, NotSignedIn), call.site.door.quotas.stream(call.user):
-        async with aclosing(call.site.topics.follow(sources, expires=call.user.expires)) as changes:
+    check_user = partial(user_of, call.site, call.request)
+    # The page then connects again, and gets the reason as an HTTP status.
+    with suppress(Denied, AuditError), call.site.door.quotas.stream(call.user):
+        async with aclosing(call.site.topics.follow(sources, expires=call.user.expires, check=check_user)) as changes:
             async for change in changes:
                 head = json.dumps({"topic": change.topic, "key": change.key})
                 yield {"data": f'{head[:-1]},"value":{change.value}}}'}

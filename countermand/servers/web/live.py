@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -24,6 +25,9 @@ PACE = 0.1
 
 INTERVAL = 1.0
 """Seconds between two readings of a list, or more: a list is read for at most a tenth of the time."""
+
+RECHECK = 3.0
+"""Seconds between two checks that a page's user is still signed in."""
 
 
 class Change(NamedTuple):
@@ -105,11 +109,13 @@ class Source(NamedTuple):
     read: Reader
 
 
-def _seconds_until(expires: float | None) -> float | None:
+def _seconds_until(expires: float | None) -> float:
     """How long a token is still valid. Raises ``NotSignedIn`` once it is not."""
-    if expires is not None and expires <= time.time():
+    if expires is None:
+        return math.inf
+    if expires <= time.time():
         raise NotSignedIn("the token has expired")
-    return expires and expires - time.time()
+    return expires - time.time()
 
 
 @dataclass
@@ -125,8 +131,16 @@ class Topics:
 
     _topics: dict[str, _Topic] = field(default_factory=dict[str, _Topic])
 
-    async def follow(self, sources: Mapping[str, Source], *, expires: float | None) -> AsyncGenerator[Change]:
+    async def follow(
+        self,
+        sources: Mapping[str, Source],
+        *,
+        expires: float | None,
+        check: Callable[[], Awaitable[object]] | None = None,
+    ) -> AsyncGenerator[Change]:
         """Yield every value of some topics, then each value that changes, under the names given to the topics.
+
+        ``check`` is called every ``RECHECK`` seconds, and raises if the user may no longer follow them.
 
         Raises:
             NotSignedIn: The user's token ``expires``, in seconds since 1970.
@@ -135,7 +149,12 @@ class Topics:
         topics = {name: self._open(source, woken) for name, source in sources.items()}
         try:
             seen = dict.fromkeys(sources, 0)
+            next_check = time.monotonic() + RECHECK
             while True:
+                if time.monotonic() >= next_check:
+                    next_check = time.monotonic() + RECHECK
+                    if check:
+                        await check()
                 woken.clear()
                 for name, topic in topics.items():
                     changes, seen[name] = topic.table.since(seen[name]), topic.table.version
@@ -143,7 +162,7 @@ class Topics:
                         _seconds_until(expires)
                         yield change._replace(topic=name)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(woken.wait(), _seconds_until(expires))
+                    await asyncio.wait_for(woken.wait(), min(_seconds_until(expires), next_check - time.monotonic()))
                 await asyncio.sleep(PACE)
         finally:
             for key in {source.key for source in sources.values()}:

@@ -16,7 +16,7 @@ from countermand.saga.model.types import Frozen, JsonObject, Principal
 from countermand.saga.records.lines import Search
 from countermand.saga.records.listing import read_overview, search_sagas
 from countermand.servers.access.failures import describe
-from countermand.servers.access.users import Permission, account_named
+from countermand.servers.access.users import Permission
 from countermand.servers.web.endpoints import OfSaga
 from countermand.servers.web.live import Table
 from countermand.servers.web.site import Call, Site
@@ -27,7 +27,13 @@ from countermand.servers.web.views import as_json
 
 async def search(call: Call, given: Search) -> JsonValue:
     """A page of the sagas that the user may see."""
+    given = with_account(call, given)
     return await _page(call.site.client, call.user.scope(Permission.VIEW), given, with_errors=call.user.sees_errors)
+
+
+def with_account(call: Call, given: Search) -> Search:
+    """A search with the account of the user that it names."""
+    return given.model_copy(update={"user": call.site.door.account_named(given.user) if given.user else None})
 
 
 async def follow(client: Client, scope: Principal, given: Search, table: Table, *, with_errors: bool) -> None:
@@ -42,8 +48,7 @@ async def overview(client: Client, scope: Principal, table: Table) -> None:
 
 async def _page(client: Client, scope: Principal, given: Search, *, with_errors: bool) -> JsonValue:
     """Return one page of ``sagas``, and in ``next`` the query parameters of the following page, if there is one."""
-    changes = {"limit": given.limit + 1, "user": account_named(given.user) if given.user else None}
-    lines = await search_sagas(client, scope, given.model_copy(update=changes))
+    lines = await search_sagas(client, scope, given.model_copy(update={"limit": given.limit + 1}))
     if not with_errors:
         lines = [line.model_copy(update={"cause": line.cause and line.cause.for_customer(line.id)}) for line in lines]
     last = lines[-2] if len(lines) > given.limit else None

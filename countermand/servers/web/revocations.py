@@ -13,7 +13,7 @@ from countermand.saga.revocation.job import Confirmation, JobStatus
 from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import Selection
 from countermand.saga.revocation.table import csv_lines
-from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission, account_named
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission
 from countermand.servers.web.actions import Reason, check_may_revoke
 from countermand.servers.web.endpoints import Name
 from countermand.servers.web.site import Call
@@ -40,7 +40,7 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     check_may_revoke(call, call.site.template.graph)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
     if _is_operator(call):
-        reach = {"user": account_named(given.user)} if given.user else {}
+        reach = {"user": call.site.door.account_named(given.user)} if given.user else {}
     else:
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})

@@ -1,6 +1,8 @@
-"""Browser sign-in. The cookie holds a static token, or a session that this server signed after OpenID Connect."""
+"""Browser sign-in. The cookie holds a session that this server has signed, and that counts while it is listed."""
 
+import asyncio
 import hmac
+import math
 import re
 import time
 from contextlib import suppress
@@ -17,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from countermand.servers.access.failures import response_to
 from countermand.servers.access.oidc import IdentityProvider, SignIn
-from countermand.servers.access.users import Denied, NotFound, NotSignedIn, User
+from countermand.servers.access.users import Denied, NotFound, NotSignedIn, User, token_hash
 from countermand.servers.web.site import Site
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
@@ -41,13 +43,37 @@ HEADERS = {
 """Security headers for every response. They keep text from a model, a provider or a user from running as a script."""
 
 
+class _Session(BaseModel):
+    """The content of a browser's cookie. ``token`` is the hash of the user's static token, if any."""
+
+    id: str
+    user: User
+    token: str | None
+
+
 async def user_of(site: Site, request: Request) -> User:
     """The user of a request, by its bearer token or else its cookie. Raises ``Denied``."""
     if "authorization" in request.headers:
         return await site.door.identify(_bearer(request))
-    cookie = request.cookies.get(_cookie_name(site, request, _SESSION), "")
-    session = _verified(site, cookie, User) if site.door.provider else None
-    return session or await site.door.identify(cookie)
+    session = _session_of(site, request)
+    if session is None:
+        raise NotSignedIn("sign in, or send 'Authorization: Bearer TOKEN'")
+    user = _current_user(site, session)
+    if user is None or not await asyncio.to_thread(site.sign_ins.is_live, session.id):
+        raise NotSignedIn("your session has ended: sign in again")
+    return user
+
+
+def _session_of(site: Site, request: Request) -> _Session | None:
+    return _verified(site, request.cookies.get(_cookie_name(site, request, _SESSION), ""), _Session)
+
+
+def _current_user(site: Site, session: _Session) -> User | None:
+    """A session's user, unless their token or their provider has been removed. A token's role may have changed."""
+    if session.token is None:
+        return session.user if site.door.provider else None
+    user = site.door.users.get(session.token)
+    return user and user.model_copy(update={"expires": session.user.expires})
 
 
 async def methods(site: Site, _request: Request) -> Response:
@@ -56,9 +82,10 @@ async def methods(site: Site, _request: Request) -> Response:
 
 
 async def with_token(site: Site, request: Request) -> Response:
-    """Keep a valid bearer token in a cookie, which a browser sends by itself and no script can read."""
-    await site.door.identify(_bearer(request))
-    return _with_cookie(JSONResponse({}), site, request, _SESSION, _bearer(request), seconds=SESSION_SECONDS)
+    """Exchange a valid bearer token for a session. A browser sends its cookie by itself, and no script can read it."""
+    user = await site.door.identify(_bearer(request))
+    digest = token_hash(_bearer(request))
+    return await _with_session(JSONResponse({}), site, request, user, digest if digest in site.door.users else None)
 
 
 async def to_provider(site: Site, request: Request) -> Response:
@@ -74,14 +101,31 @@ async def from_provider(site: Site, request: Request) -> Response:
         user = await _returned_user(site, request)
     except Denied as error:
         return PlainTextResponse(f"You are not signed in: {error}.", error.status)
-    session = _signed(site, user.model_copy(update={"expires": time.time() + SESSION_SECONDS}), SESSION_SECONDS)
-    response = _with_cookie(RedirectResponse("/", 303), site, request, _SESSION, session, seconds=SESSION_SECONDS)
+    # The session outlasts the ID token, which only proves the sign-in.
+    user = user.model_copy(update={"expires": None})
+    response = await _with_session(RedirectResponse("/", 303), site, request, user, None)
     return _with_cookie(response, site, request, _SIGN_IN, "", seconds=0)
 
 
 async def sign_out(site: Site, request: Request) -> Response:
-    """Delete the browser's cookie."""
+    """End the browser's session, so that no copy of its cookie is valid any more, and delete the cookie."""
+    await _end_session(site, request)
     return _with_cookie(JSONResponse({}), site, request, _SESSION, "", seconds=0)
+
+
+async def _with_session(response: Response, site: Site, request: Request, user: User, token: str | None) -> Response:
+    # The browser loses its earlier cookie, and could no longer end that session.
+    await _end_session(site, request)
+    expires = min(time.time() + SESSION_SECONDS, user.expires or math.inf)
+    session_id = await asyncio.to_thread(site.sign_ins.begin, expires)
+    session = _Session(id=session_id, user=user.model_copy(update={"expires": expires}), token=token)
+    seconds = math.ceil(expires - time.time())
+    return _with_cookie(response, site, request, _SESSION, _signed(site, session, seconds), seconds=seconds)
+
+
+async def _end_session(site: Site, request: Request) -> None:
+    if session := _session_of(site, request):
+        await asyncio.to_thread(site.sign_ins.end, session.id)
 
 
 async def _returned_user(site: Site, request: Request) -> User:

@@ -11,6 +11,7 @@ from countermand.agents.packs import Simulator
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
 from countermand.servers.access.door import Door
+from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import User
 from countermand.servers.web.live import Topics
 
@@ -24,6 +25,7 @@ class Site:
         feed: The sessions' feed.
         door: Authenticates users and enforces their quotas.
         secret: Signs the cookies.
+        sign_ins: The sessions of the browsers that are signed in.
         callback_secret: Verifies callback URLs.
         hosts: The names and addresses under which the page is served.
         url: The page's address behind a proxy.
@@ -39,6 +41,7 @@ class Site:
     feed: Feed
     door: Door
     secret: str = field(repr=False)
+    sign_ins: SignIns
     callback_secret: str = field(default="", repr=False)
     hosts: frozenset[str]
     url: str = ""

@@ -272,6 +272,8 @@ def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team)
 
     with pytest.raises(NotRevocable, match="another person"):
         team.confirm(preview)
+    with pytest.raises(NotRevocable, match="another person"):
+        team.confirm(preview, by="ada.oidc-0123456789ab")
     assert team.titles[0] == "bad"
     team.confirm(preview, by="grace")
 

@@ -14,10 +14,21 @@ from starlette.responses import JSONResponse
 
 from countermand.cli.commands.cluster import token
 from countermand.cli.options.listening import listen, open_door, serve_app, url_of
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.accounts import issuer_mark
+from countermand.saga.model.types import JsonObject, Principal
 from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import ProviderUnavailable
-from countermand.servers.access.users import Denied, NotSignedIn, Role, User, UsersInvalid, load_users
+from countermand.servers.access.users import (
+    Denied,
+    NotFound,
+    NotSignedIn,
+    Permission,
+    Role,
+    User,
+    UsersInvalid,
+    account_of,
+    load_users,
+)
 from countermand.settings import Settings
 
 KEY = ECKey.generate_key(parameters={"kid": "ours"})
@@ -49,13 +60,26 @@ def issued(issuer: str, changes: JsonObject, key: ECKey | OctKey = KEY, kid: str
 async def test_user_role_and_tenant_come_from_claims(door: Door, issuer: str) -> None:
     user = await door.identify(issued(issuer, {}))
 
-    assert (user.name, user.role, user.tenant) == ("ada", Role.APPROVER, "acme")
+    assert (user.name, user.role, user.tenant) == (f"ada{issuer_mark(issuer)}", Role.APPROVER, "acme")
+
+
+@pytest.mark.parametrize("name", ["ada", "a" * 64])
+async def test_namesakes_of_different_issuers_do_not_reach_each_others_orders(
+    door: Door, issuer: str, name: str
+) -> None:
+    user = await door.identify(issued(issuer, {"sub": name, "realm": {"roles": "customer"}}))
+
+    user.check(Permission.VIEW, Principal(user=account_of(issuer, name), tenant="acme"), "order")
+    for namesake in name, account_of("https://other.example", name):
+        with pytest.raises(NotFound):
+            user.check(Permission.VIEW, Principal(user=namesake, tenant="acme"), "order")
 
 
 async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(door: Door, issuer: str) -> None:
     ada = await door.identify(issued(issuer, {"sub": "ada@example.com"}))
 
     assert "example" not in ada.name
+    assert door.account_named("ada@example.com") == door.account_named(ada.name) == ada.name
     assert (await door.identify(issued(issuer, {"sub": ada.name}))).name != ada.name
 
 
@@ -123,6 +147,7 @@ async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest
         ("ada: {role: viewer, token: a-secret}", "countermand admin token"),
         ("a b: {role: viewer, sha256: a-secret}", "a b"),
         ("{}", "no user"),
+        (f"ada.oidc-0123456789ab: {{role: viewer, sha256: {'a' * 64}}}", "identity provider's user"),
         (f"ada: {{role: viewer, sha256: {'a' * 64}}}\n" * 2, "'ada' has several lines"),
         ("ada: {role: viewer, token: a-secret", "not valid YAML"),
     ],

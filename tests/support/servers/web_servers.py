@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import AsyncGenerator, Generator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,8 +22,9 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.audit.log import AuditLog
+from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.servers.access.door import Door
+from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
@@ -130,6 +131,7 @@ async def site(
             state_folder=tmp_path,
             door=Door({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
             secret=uuid.uuid4().hex,
+            sign_ins=stack.enter_context(closing(SignIns(tmp_path / LOG_FILE))),
             simulator=await stack.enter_async_context(aclosing(WorldSimulator(world.url))),
             hosts=frozenset({"127.0.0.1"}),
         )

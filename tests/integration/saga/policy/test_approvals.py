@@ -157,6 +157,8 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -
 
     with pytest.raises(NotApprovable, match="ada requested it, so another person must approve it"):
         await decide_approval(saga_env.client, waiting.id, granted=True, by="ada")
+    with pytest.raises(NotApprovable, match="another person must approve it"):
+        await decide_approval(saga_env.client, waiting.id, granted=True, by="ada.oidc-0123456789ab")
     await decide_approval(saga_env.client, waiting.id, granted=True, by="grace")
 
     assert (await turn.result()).saga.state is SagaState.COMMITTED

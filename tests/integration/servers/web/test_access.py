@@ -243,8 +243,9 @@ async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, serv
 
 
 async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
+    session = (await shop.http.post("/api/login", headers=bearer("viewer-own"))).cookies["countermand"]
     for other in ('prefs={"a": 1, "b": [2]}', "a b=c d", 'quote="', "=;;"):
-        answer = await shop.http.get("/api/me", headers={"cookie": f"{other}; countermand=viewer-own"})
+        answer = await shop.http.get("/api/me", headers={"cookie": f"{other}; countermand={session}"})
         assert answer.json()["name"] == "ada"
     assert (await shop.post("/api/plan", {"text": "a" * 2**20})).status_code == 413
 

@@ -1,0 +1,24 @@
+"""The accounts of users. One that an identity provider has signed in ends with a mark of that provider."""
+
+import hashlib
+import re
+
+_ISSUER_MARK = re.compile(r"\.oidc-[0-9a-f]{12}$")
+
+
+def issuer_mark(issuer: str) -> str:
+    """What follows the name in the accounts of an OpenID Connect provider, such as ``.oidc-1a2b3c4d5e6f``."""
+    return f".oidc-{hashlib.sha256(issuer.rstrip('/').encode(errors='backslashreplace')).hexdigest()[:12]}"
+
+
+def has_issuer(account: str) -> bool:
+    """Whether an account is that of an identity provider."""
+    return bool(_ISSUER_MARK.search(account))
+
+
+def may_be_same_person(one: str, other: str) -> bool:
+    """Whether two accounts have the same name, from whichever issuer.
+
+    Such accounts share no orders. But they don't count as four eyes, since one person may have both.
+    """
+    return _ISSUER_MARK.sub("", one).casefold() == _ISSUER_MARK.sub("", other).casefold()

@@ -1,0 +1,29 @@
+"""``admin forget`` erases one account, and never guesses between namesakes."""
+
+import pytest
+
+from countermand.cli.commands.cluster import _account_to_forget  # pyright: ignore[reportPrivateUsage]
+from countermand.cli.terminal.console import CommandError
+from countermand.servers.access.users import account_of
+from countermand.settings import Settings
+
+ISSUER = "https://login.example.com"
+
+
+@pytest.mark.parametrize(
+    ("user", "issuer", "account"),
+    [
+        ("ada", "", "ada"),
+        ("ada", f"{ISSUER}/", account_of(ISSUER, "ada")),
+        ("ada@example.com", "", account_of(ISSUER, "ada@example.com")),
+        (account_of(ISSUER, "ada"), "", account_of(ISSUER, "ada")),
+    ],
+)
+def test_a_name_is_that_of_a_provider_only_if_that_is_certain(user: str, issuer: str, account: str) -> None:
+    assert _account_to_forget(user, issuer, Settings(oidc_issuer=ISSUER)) == account
+
+
+@pytest.mark.parametrize(("user", "issuer"), [("ada@example.com", ""), ("ada", "login.example.com")])
+def test_a_providers_user_needs_its_url(user: str, issuer: str) -> None:
+    with pytest.raises(CommandError, match="URL"):
+        _account_to_forget(user, issuer, Settings())
