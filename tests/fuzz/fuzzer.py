@@ -12,7 +12,7 @@ from pathlib import Path
 import atheris
 from atheris.import_hook import instrument_imports
 
-from tests.fuzz.growth import check_growth, stretch_of
+from tests.fuzz.growth import check_growth, short_stretches, stretch_of
 
 _TIMED_EVERY = 16
 """Timing an input takes as long as running hundreds."""
@@ -53,6 +53,10 @@ def main() -> int:
     parser.add_argument("targets", nargs="*", help=f"of {', '.join(TARGETS)}; by default all")
     given = parser.parse_args()
     for name in given.targets or TARGETS:
+        # Coverage does not lead to a slow regular expression, and chance seldom does.
+        for seed in TARGETS[name].seeds:
+            for stretch in short_stretches(seed):
+                check_growth(TARGETS[name].run, stretch)
         process = multiprocessing.get_context("spawn").Process(target=fuzz, args=(name, given.seconds))
         process.start()
         process.join()

@@ -2,8 +2,9 @@
 
 import gc
 import random
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 Run = Callable[[bytes], object]
@@ -43,6 +44,18 @@ def stretch_of(data: bytes) -> Stretch:
     # Patterns are slowest where they fail, for lack of their end.
     tail = chance.choice([data[end:], b""])
     return Stretch(data[:start], data[start:end], tail)
+
+
+def short_stretches(data: bytes) -> Iterator[Stretch]:
+    """The first lines of an input; each of its words and signs; and each two of these that follow each other."""
+    # The first byte may choose what a target does.
+    for line_end in re.finditer(rb"\n", data[1:]):
+        yield Stretch(data[:1], data[1 : line_end.end() + 1], b"")
+    seen: set[bytes] = set()
+    for token in re.compile(rb"(?s)(?=(\w+|.)(\w+|.)?)(?:\w+|.)").finditer(data, 1):
+        for middle in {token[1], token[1] + (token[2] or b"")} - seen:
+            seen.add(middle)
+            yield Stretch(data[: token.start()], middle, b"")
 
 
 def check_growth(run: Run, stretch: Stretch) -> None:
