@@ -179,6 +179,15 @@ class RotationRow(LogTables):
     since: Mapped[bytes] = mapped_column(LargeBinary)
 
 
+class SignInRow(LogTables):
+    """A browser's session on the page, by the SHA-256 of its random id. ``expires`` is in seconds since 1970."""
+
+    __tablename__ = "web_sign_ins"
+
+    digest: Mapped[str] = mapped_column(String(64), primary_key=True)
+    expires: Mapped[int] = mapped_column(BigInteger, index=True)
+
+
 class SaltTables(DeclarativeBase):
     """The salts, in a separate database: a deleted salt is gone, however many copies of the log exist."""
 

@@ -13,6 +13,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from countermand._files import make_private_folder
 from countermand._imports import install_command
 from countermand.saga.model.errors import AuditError
+from countermand.saga.model.masking import without_password
 from countermand.saga.storage.schema import Schema, SchemaMismatch
 
 _WRITE = "countermand_write"
@@ -107,7 +108,7 @@ def truncate_journal(engine: Engine) -> None:
 
 
 def _shown(url: URL) -> str:
-    return url.render_as_string(hide_password=True)
+    return without_password(str(url))
 
 
 def _first_line(error: Exception) -> str:

@@ -438,13 +438,16 @@ def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, 
 def test_a_renamed_tool_keeps_its_actions(sagas: Countermand, ada: Principal) -> None:
     refunds: list[str] = []
 
-    @compensable(undo=lambda order: refunds.remove(order), once_per="order")
+    def take_back(order: str) -> None:
+        refunds.remove(order)
+
+    @compensable(undo=take_back, once_per="order")
     def pay_back(order: str) -> str:
         """Refund an order."""
         refunds.append(order)
         return order
 
-    @compensable(undo=lambda order: refunds.remove(order), once_per="order", formerly="pay_back")
+    @compensable(undo=take_back, once_per="order", formerly="pay_back")
     def refund_order(order: str) -> str:
         """Refund an order."""
         refunds.append(order)

@@ -66,7 +66,14 @@ def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) 
         horizon = datetime.now(UTC)
         graph.invoke({"messages": ["and back"]}, thread("bob"))
 
+        with closing(sqlite3.connect(tmp_path / "threads.db")) as database:
+            # The start of an envelope has its data key.
+            data_keys = [
+                body[:64] for (body,) in database.execute("SELECT body FROM thread_writes WHERE thread = 'ada'")
+            ]
+
         saver.delete_idle(horizon)
 
         assert [len([*saver.list(thread(name))]) for name in ("ada", "bob")] == [0, 6]
-        assert b"Oslo" not in b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
+        on_disk = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
+        assert {data_key in on_disk for data_key in data_keys} == {False}

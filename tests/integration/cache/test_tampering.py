@@ -54,7 +54,7 @@ HARMLESS = {
     ("saga_claims", "claimed"): "decides only whether a lost claim is written again",
     ("thread_checkpoints", "written"): "decides only when a thread expires",
 }
-TESTED_ELSEWHERE = {"payload_key_rotations", "web_sessions"}
+TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins"}
 
 
 class Tampering(NamedTuple):

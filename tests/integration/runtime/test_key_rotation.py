@@ -1,15 +1,18 @@
 """The workflows that never close let go of an old payload key. The system tier retires a key from start to end."""
 
+import sqlite3
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, Execution
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, new_key
+from countermand.runtime.audit_log import log_location
 from countermand.runtime.key_rotation import read_key_use, rekey
+from countermand.saga.model.errors import AuditError
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
 from countermand.testing import until
@@ -35,9 +38,9 @@ def with_keys(settings: Settings, *keys: str) -> Countermand:
 async def test_locks_and_conversations_go_on_without_the_old_key(settings: Settings) -> None:
     desk = Desk(locks="desk", execution=Execution(lock_timeout=timedelta(seconds=10)))
 
-    async def order(sagas: Countermand, what: str) -> Any:
+    async def order(sagas: Countermand, what: str) -> str:
         chat = sagas.chat(sagas.serve(desk.agent(f"book:{what}"), name="desk"), session="ada")
-        return await chat.asay(what)
+        return (await chat.asay(what)).ending
 
     async with with_keys(settings, OLD) as sagas:
         await order(sagas, "flight")
@@ -49,11 +52,15 @@ async def test_locks_and_conversations_go_on_without_the_old_key(settings: Setti
             return (await read_key_use(client, settings)).running == ()
 
         await until(all_have_new_histories)
+        with closing(sqlite3.connect(log_location(settings))) as database, database:
+            database.execute("UPDATE payload_key_rotations SET since = (SELECT line FROM saga_closings)")
+        with pytest.raises(AuditError, match="copied from another place"):
+            await read_key_use(client, settings)
     async with with_keys(settings, NEW) as sagas:
-        turn = await order(sagas, "hotel")
+        ending = await order(sagas, "hotel")
 
     assert (rekeyed.workflows, rekeyed.unreadable) == (2, 0)
-    assert (turn.ending, desk.booked) == ("committed", ["flight", "hotel"])
+    assert (ending, desk.booked) == ("committed", ["flight", "hotel"])
 
 
 async def test_a_worker_with_two_keys_renews_the_locks_by_itself(settings: Settings) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from countermand import Toolset, compensable
 from countermand.saga.execution.activities import activities_of
+from countermand.saga.model.tool import Declared
 from countermand.tools import ToolDeclarationError
 
 
@@ -13,13 +14,13 @@ def unbook(result: str) -> None:
     del result
 
 
-def declare(name: str, **options: Any) -> Any:
+def declare(name: str, formerly: Any = ()) -> Declared:  # noqa: ANN401 - also invalid ones
     def call(city: str) -> str:
         """Book a trip."""
         return city
 
     call.__name__ = name
-    return compensable(undo=unbook, **options)(call)
+    return compensable(undo=unbook, formerly=formerly)(call)
 
 
 def test_a_worker_serves_a_renamed_tool_under_all_its_names() -> None:

@@ -107,6 +107,13 @@ def upgrade() -> None:
         "saga_records_by_user_and_state", "saga_records", ["tenant", "account", "state", "started"], unique=False
     )
     op.create_table(
+        "web_sign_ins",
+        sa.Column("digest", sa.String(length=64), nullable=False),
+        sa.Column("expires", sa.BigInteger(), nullable=False),
+        sa.PrimaryKeyConstraint("digest"),
+    )
+    op.create_index(op.f("ix_web_sign_ins_expires"), "web_sign_ins", ["expires"], unique=False)
+    op.create_table(
         "saga_terms",
         sa.Column("record", sa.BigInteger(), autoincrement=False, nullable=False),
         sa.Column("term", sa.String(length=32), nullable=False),

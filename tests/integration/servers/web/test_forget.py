@@ -1,5 +1,6 @@
 """A customer is erased from Temporal, Redis and the database; others and the audit log are not."""
 
+import sqlite3
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -77,14 +78,18 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
             await until(ended)
             await in_the_log(tmp_path, order, SagaState.COMPENSATED)
             assert await redis.redis.keys(f"*{session}*")
-            assert b"small environment" in database_files(tmp_path)
+            with closing(sqlite3.connect(tmp_path / LOG_FILE)) as database:
+                of_order = "SELECT line FROM saga_closings JOIN saga_records ON record = id WHERE saga = ?"
+                # The start of an envelope has its data key.
+                (data_key,) = [line[:64] for (line,) in database.execute(of_order, [order])]
+            assert data_key in database_files(tmp_path)
 
             erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
             assert erased == Erased(conversations=2, batches=0, sagas=3)
             assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
         assert await redis.redis.keys(f"*{session}*") == []
-    assert b"small environment" not in database_files(tmp_path)
+    assert data_key not in database_files(tmp_path)
     await until(deleted)
     assert await describe_workflow(client, bobs)
     with read_log(tmp_path / LOG_FILE) as log:

@@ -86,7 +86,7 @@ async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.Mo
 
 
 def contents(folder: Path) -> dict[str, str]:
-    return {file.name: file.read_bytes().decode(errors="replace") for file in folder.iterdir()}
+    return {file.name: file.read_bytes().decode(errors="replace") for file in folder.rglob("*") if file.is_file()}
 
 
 def found_in(places: dict[str, str]) -> list[tuple[str, str]]:
