@@ -79,7 +79,7 @@ class Schema:
             if existing:
                 raise SchemaMismatch(
                     f"its table {min(existing)} is from before Countermand 0.4, and can't be migrated: let that "
-                    "version finish its sagas, and then use a new database"
+                    "version finish its sagas, and then use a new database, or move the state folder away"
                 )
             return None
         stored: str | None = connection.scalar(select(self.version_table))

@@ -184,7 +184,10 @@ async def test_a_turn_whose_waiting_node_is_gone_is_held(
             removed["node1"] = graph.nodes.pop("node1")
         interrupt("Shall I?")
 
-    graph = chain(desk.agent("book:flight"), ask, lambda _: {"messages": [AIMessage(str(desk.book("hotel")))]})
+    def stay(_state: MessagesState) -> None:
+        desk.book("hotel")
+
+    graph = chain(desk.agent("book:flight"), ask, stay)
     chat = sagas.chat(serve(sagas, graph))
     saga_id = f"{chat.session}/t1"
 

@@ -14,7 +14,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import ormsgpack
 import pytest
@@ -160,11 +160,12 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
 
 
 async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis) -> None:
-    async def read_all(connection: Connection, tenant: str) -> list[object]:
+    async def read_all(connection: Connection, tenant: str) -> list[bool]:
         cache = ContextCache(connection, tenant=tenant)
         snapshot = Snapshot(tenant=tenant, session="s1", version=1, kind="null", data="")
         events = await Feed(connection, tenant=tenant).read("s1")
-        return [await cache.latest("s1"), await cache.facts("s1"), await cache.snapshot("s1", snapshot.digest), events]
+        values = [await cache.latest("s1"), await cache.facts("s1"), await cache.snapshot("s1", snapshot.digest)]
+        return [*(value is not None for value in values), isinstance(events, tuple) and bool(events)]
 
     async with Connection(shared_valkey.url, PATIENT, cipher=CIPHER) as connection:
         for tenant in TENANTS:
@@ -173,7 +174,7 @@ async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis)
             await cache.put_facts(Facts(tenant=tenant, session="s1", version=1, facts=()))
             await cache.put_snapshot(Snapshot(tenant=tenant, session="s1", version=1, kind="null", data=""))
             await Feed(connection, tenant=tenant).append("s1", "text", {"text": tenant})
-        keys: list[bytes] = [key async for key in raw.scan_iter()]
+        keys = cast("list[bytes]", await raw.keys())
         dumps: dict[bytes, Any] = {key: await raw.dump(key) for key in keys}
         assert len(keys) == 8
         assert all(await read_all(connection, "globex"))
@@ -181,11 +182,8 @@ async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis)
         for source in keys:
             for target in (key for key in keys if b"globex" in key):
                 await raw.restore(target, 0, dumps[source], replace=True)
-            values = await read_all(connection, "globex")
             # Only the value that has stayed in its own place is read.
-            assert sum(
-                isinstance(value, tuple | Snapshot | Facts | type(context())) and bool(value) for value in values
-            ) == (b"globex" in source), source
+            assert sum(await read_all(connection, "globex")) == (b"globex" in source), source
 
 
 # A checkpoint is data, also one that was sealed with the key, or without any.

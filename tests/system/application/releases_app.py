@@ -40,6 +40,10 @@ def cancel(result: str) -> None:
     (BOOKED / result).unlink()
 
 
+def check_out(result: str) -> None:
+    (BOOKED / result).unlink()
+
+
 if RELEASE == "renamed tool":
 
     @compensable(undo=cancel, formerly="book_flight", once_per="item", **OPTIONS)
@@ -68,13 +72,13 @@ else:
     fly = book_flight
 
 
-@compensable(undo=lambda result: (BOOKED / result).unlink(), approval="always")
+@compensable(undo=check_out, approval="always")
 def book_suite(item: str) -> str:
     """Book an expensive room."""
     return _make(item)
 
 
-@compensable(undo=lambda result: (BOOKED / result).unlink())
+@compensable(undo=check_out)
 def book_room(item: str) -> str:
     """Book a room."""
     return _make(item)

@@ -159,7 +159,7 @@ async def test_a_saga_that_closes_again_after_its_erasure_verifies(
         "UPDATE saga_closings SET line = 'text' WHERE leaf = 1",
         "UPDATE saga_closings SET decided = decided * 2 WHERE leaf = 0",
         "UPDATE saga_closings SET record = 1 WHERE leaf = 2",
-        "INSERT INTO saga_closings SELECT leaf + 9, record, decided, state, nonce, indexed, line, body FROM saga_closings",
+        "INSERT INTO saga_closings SELECT -leaf - 1, record, 0, state, nonce, indexed, line, body FROM saga_closings",
         "DELETE FROM saga_closings WHERE leaf = 1",
         "DELETE FROM saga_closings WHERE leaf < 2",
         "UPDATE saga_records SET account = 'eve' WHERE saga = 'a'",

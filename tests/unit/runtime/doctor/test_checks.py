@@ -6,6 +6,7 @@ import pytest
 
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
+from countermand.runtime.key_rotation import KeyUse
 from countermand.saga.recovery.janitor import JanitorHealth
 from countermand.saga.recovery.stuck import Backlog
 
@@ -19,6 +20,7 @@ TEMPORAL = TemporalFacts(
     saga_state=True,
     janitor=JanitorHealth(last_sweep=datetime(2026, 1, 1, tzinfo=UTC)),
 )
+NEW_YEAR = datetime(2026, 1, 1, tzinfo=UTC)
 REDIS = RedisFacts(url="rediss://redis.example/0", version="8.0.1", memory_limit=2**28, policy="allkeys-lru")
 GOOD = Facts(
     embedded=False,
@@ -32,6 +34,10 @@ GOOD = Facts(
 
 def temporal(**changed: object) -> dict[str, object]:
     return {"temporal": TEMPORAL.model_copy(update=changed)}
+
+
+def key_use(**use: object) -> dict[str, object]:
+    return temporal(key_use=KeyUse.model_validate(use))
 
 
 def redis(**changed: object) -> dict[str, object]:
@@ -69,6 +75,12 @@ def test_a_good_installation_has_no_problem() -> None:
         (redis(policy="noeviction"), "warning", "rejects writes when its memory is full", "allkeys-lru"),
         (temporal(janitor_key="old"), "warning", "the old key old", "countermand admin rekey"),
         (temporal(janitor_key="other"), "error", "key other, which is not set here", "COUNTERMAND_PAYLOAD_KEY"),
+        (temporal(stranded=("a step 1, book: unknown tool",)), "error", "undo 1 step, such as a step 1", "formerly="),
+        (key_use(values={"gone": 2}), "error", "gone, which is not set here, has encrypted 2", "add it"),
+        (key_use(values={"new": 2}), "warning", "keep old: not everything", "countermand admin rekey"),
+        (key_use(values={"old": 2}, rotated=NEW_YEAR), "warning", "keep old: not everything", "admin rekey"),
+        (key_use(values={}, rotated=NEW_YEAR, running=("a",)), "warning", "still run, such as a", "let them end"),
+        (key_use(values={}, rotated=NEW_YEAR, last_closed=NEW_YEAR), "warning", "until 2026-01-08", "again then"),
         ({"payload_keys": ()}, "warning", "in plain text", "COUNTERMAND_PAYLOAD_KEY"),
         ({"readable_keys": ("/k",)}, "error", "other users can read /k", "chmod 600 '/k'"),
         ({"audit_problem": "no audit key: set it"}, "error", "no audit key", "set it"),
@@ -85,6 +97,12 @@ def test_a_broken_installation_has_one_finding_with_the_fix(
     assert finding.status == status
     assert found in finding.found
     assert fix in finding.fix
+
+
+def test_an_old_key_can_go_once_nothing_from_before_the_rotation_is_left() -> None:
+    findings = diagnose(GOOD.model_copy(update=key_use(values={"new": 2}, rotated=NEW_YEAR)))
+
+    assert "nothing needs old any more: remove it" in [finding.found for finding in findings]
 
 
 def test_a_redis_without_a_memory_limit_may_keep_everything() -> None:
