@@ -156,8 +156,10 @@ class GraphTurn(ApplicationSaga):
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
         self._turns = SagaTurns(self._saga, turn)
-        self._output, self._earlier_verdicts = RunOutput(), 0
-        self._committed_thread = self._thread = turn.thread
+        self._output = RunOutput()
+        self._earlier_verdicts = 0
+        self._thread = turn.thread
+        self._committed_thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
         self._held_since: datetime | None = None
@@ -188,16 +190,19 @@ class GraphTurn(ApplicationSaga):
         try:
             await self._take_turn()
             while not self._is_over():
-                result, self._models.usage = self._result(workflow.now() + self._lease), {}
-                await self._turns.advance(result, self._lease)
-                self._output, self._earlier_verdicts = RunOutput(), len(self._guard.verdicts)
+                result = self._result(workflow.now() + self._lease.duration)
+                self._models.usage = {}
+                await self._turns.advance(result, self._lease.duration)
+                self._output = RunOutput()
+                self._earlier_verdicts = len(self._guard.verdicts)
                 await self._take_turn()
         finally:
             self._give_up("the turn has ended")
 
     async def _take_turn(self) -> None:
         self._turns.admit()
-        turn, self._awaits_message = self._turns.current, False
+        turn = self._turns.current
+        self._lease.awaits_message = False
         self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
         if turn.refusal:
             raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
@@ -206,7 +211,8 @@ class GraphTurn(ApplicationSaga):
 
     async def _answer_turn(self, turn: TurnInput) -> None:
         name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
-        run, losses = RunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name), 0
+        run = RunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name)
+        losses = 0
         while True:
             try:
                 self._output = output = await self._run_graph(run)
@@ -223,7 +229,8 @@ class GraphTurn(ApplicationSaga):
                 self._guard.seen = self._guard.seen.merged(output.seen)
                 if output.waits is None:
                     break
-                answers, has_waited = await self._wait_for(output.waits), output.waits != Waits()
+                answers = await self._wait_for(output.waits)
+                has_waited = output.waits != Waits()
                 stopped = {"checkpoint": output.thread.checkpoint, "answers": answers, "has_waited": has_waited}
                 run = run.model_copy(update=stopped)
             if risk := self._notes.get(RISK):
@@ -299,9 +306,9 @@ class GraphTurn(ApplicationSaga):
         return {}
 
     def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
-        identity = f"{INTERRUPT}/{self._asked}"
-        self._ask(identity, Call(question.tool.as_tool(), question.args, Caller(self._start.agent)), INTERRUPT)
-        return self._questions[identity][2]
+        state = self._calls.named(f"{INTERRUPT}/{self._questions.asked}")
+        call = Call(question.tool.as_tool(), question.args, Caller(self._start.agent))
+        return self._questions.ask(state, call, INTERRUPT).decision
 
     async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
         """Wait for the decisions and return the resume value: a person's answer, or LangChain review decisions."""
@@ -320,7 +327,9 @@ class GraphTurn(ApplicationSaga):
         self._gone = self._gone or why
 
     def _result(self, open_until: datetime | None = None) -> TurnResult:
-        turn, report, messages = self._turns.current, self._saga.report(), [*self._output.messages]
+        turn = self._turns.current
+        report = self._saga.report()
+        messages = [*self._output.messages]
         committed = report.state is SagaState.COMMITTED
         stands = committed or open_until or (undid_nothing(report) and messages)
         if not stands:

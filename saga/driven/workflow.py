@@ -1,22 +1,30 @@
-"""``ApplicationSaga``: a transaction that takes its calls as updates, and ends by itself if its client is gone."""
+"""``ApplicationSaga``: the saga of code that runs outside Temporal, such as a graph in the user's own server.
+
+That code, the *client*, sends each call as an update, and at last says how the saga is to end::
+
+    call book(flight)    step 1 is done; the reply has its result
+    call book(hotel)     step 2 is refused; the reply has the refusal
+    end, roll back       step 1 is undone; the reply has the report
+
+A client that dies sends no end, so the saga has a lease (``lease.py``). This module has the requests and the saga's
+end. ``calls.py`` has the state of each call, ``questions.py`` its approval, and ``scripts.py`` runs plan scripts.
+"""
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import suppress
 from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
+from countermand.saga.driven.calls import Calls, CallState, Unanswered, fail_alone, result_of
+from countermand.saga.driven.lease import Lease
 from countermand.saga.driven.messages import (
     CONTINUES_KEPT,
     DECISION,
     UNDECLARED,
     AnyObject,
-    CallDetails,
     CallRequest,
-    DescribedTool,
     Ended,
     EndRequest,
     ModelRequest,
@@ -29,34 +37,23 @@ from countermand.saga.driven.messages import (
     WithDecisions,
 )
 from countermand.saga.driven.model_log import ModelLog
+from countermand.saga.driven.questions import Questions, refusal_after_answer
+from countermand.saga.driven.scripts import Scripts
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.journal import repeated_steps
-from countermand.saga.execution.step import Step
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.in_workflow import uninterrupted, wait_until
-from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import JsonObject, Outcome, StepContext
+from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.model.wording import as_time
-from countermand.saga.policy.approvals import ClosedApproval
-from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
-from countermand.saga.policy.guard import Deferred, Guard
+from countermand.saga.policy.calls import Admitted, Call, Caller
+from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.limits import Carried, SessionState
-from countermand.saga.policy.script import DryRun, ScriptPlan, ScriptRunner, checking_ids
+from countermand.saga.policy.script import DryRun, checking_ids
 from countermand.saga.transaction import commit_or_roll_back
 
 HAS_ENDED = "the transaction has ended"
-
-
-@dataclass
-class _Unanswered:
-    """A request that was answered only with "pending". ``behind`` is the other pending step that blocks it, if any."""
-
-    id: str
-    reply: asyncio.Task[Reply]
-    behind: Step | None = None
 
 
 @workflow.defn(name="ApplicationSaga", sandboxed=False)
@@ -65,9 +62,7 @@ class ApplicationSaga:
 
     With ``rollback="on_request"``, the finished calls then stay instead, and the saga ends as ``kept``.
 
-    A call that needs an approval is answered at once, and becomes a step when it is sent again after the decision. A
-    step that waited here would hold up its siblings, and could start when no process is there to make the call. A call
-    that is pending is answered at once too, and gets its result when it is sent again.
+    A call that is pending, or needs an approval, is answered at once, and gets its result when it is sent again.
     """
 
     @workflow.init
@@ -82,35 +77,24 @@ class ApplicationSaga:
         )
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
         self._guard.spending.carried = start.carried
-        self._dry_run = DryRun() if start.dry_run else None
-        self._guard = self._guard.for_dry_run() if start.dry_run else self._guard
+        self._dry_run: DryRun | None = None
+        if start.dry_run:
+            self._dry_run = DryRun()
+            self._guard = self._guard.for_dry_run()
         self._models = ModelLog(self._guard, start.agent)
-        self._end: EndRequest | None = None
-        self._gone, self._client = "", 0
-        self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
-        self._steps: dict[str, Step] = {}
-        self._cancelled: set[str] = set()
-        self._requests_running = 0
-        self._lease = start.lease
-        self._renewed = workflow.now()
+        self._lease = Lease(start.lease)
+        self._calls = Calls()
+        self._questions = Questions(self._saga, self._guard, start, self._is_over)
+        self._scripts = Scripts(self._saga, self._guard, self._dry_run, prepare=self._prepare, admit=self._register)
+        # The number of the client whose requests count, and what clients have stored for their successors.
+        self._client = 0
         self._notes: JsonObject = {}
         self._last_notes: dict[str, int] = {}
-        self._identities: dict[str, Step] = {}
-        # The results that no step has: those of scripts and of simulated calls.
-        self._results: dict[str, JsonObject] = {}
-        self._plans: dict[str, ScriptPlan] = {}
-        self._script_ids: set[str] = set()
-        self._half_done: dict[str, ToolRefused] = {}
-        self._in_flight: set[str] = set()
-        self._calls: dict[str, asyncio.Task[JsonObject | None]] = {}
-        self._alone: set[str] = set()
-        self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
-        self._asked = 0
-        # By a call's identity: the id of its last approval with the call as that has shown it, and its rejection.
-        self._shown: dict[str, tuple[str, Call]] = {}
-        self._rejections: dict[str, Consent] = {}
-        self._paused = self._awaits_message = self._is_closed = False
-        self._unanswered: dict[str, _Unanswered] = {}
+        # How the client wants the saga to end, or else why the client counts as gone.
+        self._end: EndRequest | None = None
+        self._gone = ""
+        self._is_closed = False
+        self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
 
     @workflow.run
     async def run(self, _start: OpenTransaction) -> Ended:
@@ -124,17 +108,21 @@ class ApplicationSaga:
             async with commit_or_roll_back(self._guard):
                 await self._wait_for_end()
                 self._saga.check_open()
-                if self._end is None:
-                    raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=self._gone))
-                if not self._end.commit:
-                    reason = self._end.reason or "the client rolled it back"
-                    raise SagaFailed(Cause(kind=self._end.kind, message=reason, advice=self._end.advice))
-                self._saga.note_answer(self._end.answer)
-                if self._end.reason:
-                    self._saga.note_flaw(Cause(kind=self._end.kind, message=self._end.reason, advice=self._end.advice))
+                self._end_as_requested()
         self._is_closed = True
         await uninterrupted(answering)
         return self._ended.result()
+
+    def _end_as_requested(self) -> None:
+        """Prepare the commit if the client has asked for one. Otherwise raise ``SagaFailed``, for the rollback."""
+        end = self._end
+        if end is None:
+            raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=self._gone))
+        if not end.commit:
+            raise SagaFailed(Cause(kind=end.kind, message=end.reason or "the client rolled it back", advice=end.advice))
+        self._saga.note_answer(end.answer)
+        if end.reason:
+            self._saga.note_flaw(Cause(kind=end.kind, message=end.reason, advice=end.advice))
 
     def _keeps_calls(self) -> bool:
         if self._start.rollback != "on_request":
@@ -162,7 +150,9 @@ class ApplicationSaga:
                 await self._models.admit(request)
         except SagaFailed as error:
             self._stop(error.cause)
-        return Reply(ended=await asyncio.shield(self._ended) if self._is_over() else None)
+        if self._is_over():
+            return Reply(ended=await asyncio.shield(self._ended))
+        return Reply()
 
     @admit_model.validator
     def _check_model(self, request: ModelRequest) -> None:
@@ -172,7 +162,8 @@ class ApplicationSaga:
     async def end(self, request: EndRequest) -> Ended:
         """Commit the transaction or roll it back. Ending it again returns the same report."""
         self._record(request)
-        self._end = self._end or request
+        if self._end is None:
+            self._end = request
         return await asyncio.shield(self._ended)
 
     @end.validator
@@ -187,43 +178,66 @@ class ApplicationSaga:
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
         """Stop one call and undo it; the transaction stays open."""
-        self._cancelled.add(request_id)
-        step = self._steps.get(request_id)
-        is_its_own = step is not None and step.call.request == request_id and not step.orphaned
-        if step is not None and is_its_own and step.task is not None and not step.irreversible:
-            _fail_alone(step)
-            step.withdrawn = True
-            step.task.cancel()
+        self._calls.cancel(request_id)
 
     @workflow.signal(name="countermand.renew")
     def renew(self) -> None:
         """Renew the lease, as every request does."""
-        self._renewed = workflow.now()
+        self._lease.renew()
 
-    async def _call(self, request: CallRequest) -> JsonObject | None:
-        await self._guard.call(lambda: self._admit(request), lambda: self._is_over() or request.id in self._cancelled)
-        return result_of(self._steps[request.id])
+    @workflow.signal(name="countermand.pause")
+    def pause(self, pause: Pause) -> None:
+        """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
+        self._record(pause)
+        if pause.client != self._client:
+            return
+        self._note(pause.notes)
+        self._learn(pause.seen)
+        self._lease.pause(pause.deadline, for_message=pause.for_message)
 
-    async def _serve(self, request: CallRequest) -> Reply:
-        """Serve a request; the lease does not run out meanwhile."""
+    @workflow.update(name="countermand.resume")
+    async def resume(self) -> Progress:
+        """Hand the transaction to a client, once the calls of the previous one have their outcomes.
+
+        The result says whether it was ``paused`` until now. If it was not, the previous client is gone.
+        """
+        was_paused = self._lease.is_paused
+        self._lease.resume()
+        await workflow.wait_condition(lambda: not self._lease.is_serving or bool(self._saga.pending))
         if self._is_over():
-            return Reply(error=HAS_ENDED, ended=await asyncio.shield(self._ended))
-        result, problem = None, ""
-        self._requests_running += 1
-        try:
-            result = await self._run(request)
-        except ToolError as error:
-            problem = error.for_model(request.tool)
-        except SagaFailed as error:
-            problem = error.cause.for_customer(workflow.info().workflow_id).message
-        finally:
-            self._requests_running -= 1
-        self.renew()
-        ended = await asyncio.shield(self._ended) if self._saga.stopping or self._end else None
-        if ended is not None and ended.report.state is not SagaState.COMMITTED:
-            # The call may have succeeded, but it was undone with the others.
-            return Reply(error=problem or HAS_ENDED, ended=ended)
-        return Reply(result=result, error=problem, ended=ended)
+            await asyncio.shield(self._ended)
+        progress = self.progress().model_copy(update={"paused": was_paused})
+        # Only now, because the new client has to learn that the saga was waiting for its message.
+        self._lease.awaits_message = False
+        return progress
+
+    @workflow.query(name="countermand.progress")
+    def progress(self) -> Progress:
+        """Return the client's notes and finished calls, as ``resume`` does. Works after the saga has ended too."""
+        is_open = not self._is_over()
+        return Progress(
+            notes=self._notes,
+            done=self._calls.done(),
+            spent=tuple(self._guard.spending.expenses()),
+            principal=self._start.principal,
+            ended=self._ended.result() if self._ended.done() else None,
+            paused=is_open and self._lease.is_paused,
+            awaits_message=is_open and self._lease.awaits_message,
+        )
+
+    @workflow.query(name="countermand.result")
+    def result(self, identity: str) -> Reply:
+        """The result of a call that is done."""
+        state = self._calls.find(identity)
+        return Reply() if state is None else Reply(result=state.result, repeated=state.is_repeated)
+
+    # What a client says besides its calls.
+
+    def _replace_client(self) -> int:
+        """Take requests only from a new client, and return its number."""
+        self._client += 1
+        self._calls.orphan_running_steps()
+        return self._client
 
     def _record(self, request: WithDecisions) -> None:
         try:
@@ -231,24 +245,44 @@ class ApplicationSaga:
         except SagaFailed as error:
             self._stop(error.cause)
 
+    def _note(self, notes: Notes) -> None:
+        # Parallel requests arrive in any order, and a later one has all the changes of an earlier one.
+        if notes.number <= self._last_notes.get(notes.writer, 0):
+            return
+        self._last_notes[notes.writer] = notes.number
+        self._notes.update(notes.changes)
+        if isinstance(undeclared := notes.changes.get(UNDECLARED), list):
+            self._saga.note_undeclared(tuple(map(str, undeclared)))
+        if notes.changes.get(CONTINUES_KEPT):
+            self._saga.note_kept_part()
+
+    def _learn(self, seen: SessionState) -> None:
+        self._guard.seen = self._guard.seen.merged(seen)
+        self._guard.spending.earlier = self._guard.seen.spent
+
+    # The saga's end.
+
     def _stop(self, cause: Cause) -> None:
-        self._end = self._end or EndRequest(commit=False, reason=cause.message, kind=cause.kind)
+        if self._end is None:
+            self._end = EndRequest(commit=False, reason=cause.message, kind=cause.kind)
 
     def _is_over(self) -> bool:
         return self._saga.stopping or self._end is not None or bool(self._gone)
 
     async def _wait_for_end(self) -> None:
         while not self._is_over():
-            lease = self._lease
-            left = lease if self._requests_running else self._renewed + lease - workflow.now()
+            duration = self._lease.duration
+            left = self._lease.time_left
             if left <= timedelta():
-                self._gone = f"the client was silent for {lease.total_seconds():g} s"
-                if self._awaits_message:
-                    raise SagaFailed(
-                        Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}")
-                    )
+                self._expire()
                 return
-            await wait_until(lambda lease=lease: self._is_over() or self._lease != lease, within=left)
+            # A renewal only moves the end, which the next round finds. A new duration may be shorter than ``left``.
+            await wait_until(lambda was=duration: self._is_over() or self._lease.duration != was, within=left)
+
+    def _expire(self) -> None:
+        self._gone = f"the client was silent for {self._lease.duration.total_seconds():g} s"
+        if self._lease.awaits_message:
+            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
 
     async def _answer_requests(self) -> None:
         """Publish the final ``Ended`` result, once the saga is decided and no request is running.
@@ -259,338 +293,173 @@ class ApplicationSaga:
         def is_decided() -> bool:
             return self._is_closed or (self._end is not None and self._saga.state in LASTING)
 
-        await workflow.wait_condition(lambda: is_decided() and not self._requests_running)
+        await workflow.wait_condition(lambda: is_decided() and not self._lease.is_serving)
         await self._models.close()
-        answer = self._end.answer if self._end and self._end.commit else {}
-        report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
-        report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
-        carried = self._guard.spending.to_carry() if can_go_forward(report) else Carried()
-        self._ended.set_result(Ended(report=report, session=session, carried=carried, answer=answer, repeated=repeated))
+        self._ended.set_result(self._how_it_ended())
         await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 
+    def _how_it_ended(self) -> Ended:
+        report = self._saga.report()
+        if self._dry_run is not None:
+            report = report.model_copy(update={"plan": tuple(self._dry_run.plan)})
+        return Ended(
+            report=report,
+            session=self._guard.session_state(),
+            carried=self._guard.spending.to_carry() if can_go_forward(report) else Carried(),
+            answer=self._end.answer if self._end and self._end.commit else {},
+            repeated=repeated_steps(self._saga.steps),
+        )
+
+    # The way of a call, from its request to its step.
+
     async def _answer(self, request: CallRequest) -> Reply:
-        identity = request.details.identity
-        reply = await self._reply_unless_pending(request, identity)
-        if question := self._questions.get(identity):
-            await asyncio.sleep(0)  # lets a new question's task register it
-            pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
-            reply = reply.model_copy(update={"approval": next(pending, None)})
+        """Reply to a call, with what its client has to know besides the result."""
+        state = self._calls.named(request.details.identity)
+        reply = await self._reply_unless_pending(request, state)
+        if state.question is not None:
+            reply = reply.model_copy(update={"approval": await self._questions.still_open(state.question)})
         if request.details.script_tools:
             return reply.model_copy(update={"pivoted": self._saga.pivoted})
-        step = self._identities.get(identity)
-        return (
-            reply.model_copy(update={"repeated": True})
-            if step and step.repeated and reply.result is not None
-            else reply
-        )
+        if state.is_repeated and reply.result is not None:
+            return reply.model_copy(update={"repeated": True})
+        return reply
 
-    @workflow.signal(name="countermand.pause")
-    def pause(self, pause: Pause) -> None:
-        """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
-        self._record(pause)
-        if pause.client != self._client:
-            return
-        self._note(pause.notes)
-        self._learn(pause.seen)
-        self._lease = pause.deadline or self._lease
-        self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
-        self.renew()
-
-    @workflow.update(name="countermand.resume")
-    async def resume(self) -> Progress:
-        """Hand the transaction to a client, once the calls of the previous one have their outcomes.
-
-        The result says whether it was ``paused`` until now. If it was not, the previous client is gone.
-        """
-        was_paused = self._paused
-        self._lease = self._start.lease
-        self._paused = False
-        self.renew()
-        await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
-        if self._is_over():
-            await asyncio.shield(self._ended)
-        progress = self.progress().model_copy(update={"paused": was_paused})
-        self._awaits_message = False
-        return progress
-
-    @workflow.query(name="countermand.progress")
-    def progress(self) -> Progress:
-        """Return the client's notes and finished calls, as ``resume`` does. Works after the saga has ended too."""
-        # These calls and a script may have their effects at any time, so the client has to account for them.
-        running = {identity for identity, step in self._identities.items() if _outlives_sender(step)} | self._alone
-        known = dict.fromkeys((*self._identities, *self._results, *self._alone))
-        done = tuple(identity for identity in known if identity in running or self._result_of(identity) is not None)
-        ended = self._ended.result() if self._ended.done() else None
-        return Progress(
-            notes=self._notes,
-            done=done,
-            spent=tuple(self._guard.spending.expenses()),
-            principal=self._start.principal,
-            ended=ended,
-            paused=self._paused and not self._is_over(),
-            awaits_message=self._awaits_message and not self._is_over(),
-        )
-
-    @workflow.query(name="countermand.result")
-    def result(self, identity: str) -> Reply:
-        """The result of a call that is done."""
-        step = self._identities.get(identity)
-        return Reply(result=self._result_of(identity), repeated=bool(step and step.repeated))
-
-    def _result_of(self, identity: str) -> JsonObject | None:
-        step = self._identities.get(identity)
-        # The step of a script only says that it has started.
-        return self._results.get(identity, result_of(step) if step and step.tool.name != RUN_PLAN_SCRIPT else None)
-
-    def _replace_client(self) -> int:
-        """Take requests only from a new client, and return its number. The calls of the last one are now orphans."""
-        self._client += 1
-        for step in self._identities.values():
-            step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
-        return self._client
-
-    def _note(self, notes: Notes) -> None:
-        if notes.number > self._last_notes.get(notes.writer, 0):
-            self._last_notes[notes.writer] = notes.number
-            self._notes |= notes.changes
-            if isinstance(undeclared := notes.changes.get(UNDECLARED), list):
-                self._saga.note_undeclared(tuple(map(str, undeclared)))
-            if notes.changes.get(CONTINUES_KEPT):
-                self._saga.note_kept_part()
-
-    def _learn(self, seen: SessionState) -> None:
-        self._guard.seen = self._guard.seen.merged(seen)
-        self._guard.spending.earlier = self._guard.seen.spent
-
-    async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
-        earlier = self._unanswered.get(identity)
-        sent = earlier or _Unanswered(request.id, asyncio.create_task(self._serve(request)))
-        if earlier and (step := sent.behind or self._steps.get(sent.id)) and step.wait:
-            # Its user has probably acted just now.
-            step.wait.hinted = True
+    async def _reply_unless_pending(self, request: CallRequest, state: CallState) -> Reply:
+        """Serve a request, but reply "pending" as soon as it waits for a provider. A repeat joins that wait."""
+        earlier = state.unanswered
+        sent = earlier or Unanswered(request.id, asyncio.create_task(self._serve(request, state)))
+        if earlier is not None:
+            self._check_provider_now(earlier)
         while not sent.reply.done():
             await workflow.wait_condition(lambda: sent.reply.done() or self._awaited_by(sent) is not None)
             if not sent.reply.done() and (pending := self._awaited_by(sent)):
-                self._unanswered[identity] = sent
-                if pending.step_no != self._steps[sent.id].no:
+                state.unanswered = sent
+                if pending.step_no != self._calls.steps[sent.request_id].no:
                     # No process would be there to make the call when its turn comes.
                     sent.behind = self._saga.steps[pending.step_no - 1]
-                    self.cancel_call(sent.id)
+                    self._calls.cancel(sent.request_id)
                 return Reply(pending=pending)
-        self._unanswered.pop(identity, None)
+        state.unanswered = None
         reply = sent.reply.result()
+        if earlier is None:
+            return reply
+        # That reply was for the earlier request. It also is this one's only if the call has failed for good.
         # A call that waited for a lock was stopped at once, so the step before it may still be pending.
-        its_turn = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
-        if earlier and (its_turn or reply.result is not None or self._is_over()):
-            return await self._reply_unless_pending(request, identity)
+        was_only_held_up = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
+        if was_only_held_up or reply.result is not None or self._is_over():
+            return await self._reply_unless_pending(request, state)
         return reply
 
-    def _awaited_by(self, sent: _Unanswered) -> PendingStep | None:
-        if (step := self._steps.get(sent.id)) is None or self._is_over():
+    def _check_provider_now(self, sent: Unanswered) -> None:
+        """Poll the pending step that a request waits for. The call was sent again, so its user may have acted."""
+        step = sent.behind or self._calls.steps.get(sent.request_id)
+        if step is not None and step.wait:
+            step.wait.hinted = True
+
+    def _awaited_by(self, sent: Unanswered) -> PendingStep | None:
+        """The pending step for which a request waits: its own, or one that has to end before its own may start."""
+        step = self._calls.steps.get(sent.request_id)
+        if step is None or self._is_over():
             return None
-        held_up = (step.is_waiting and bool(step.irreversible or step.tool.paid_by)) or step.locking
-        waits = [other.wait for other in (self._saga.steps if held_up else [step]) if other.wait]
+        follows_all_others = step.is_waiting and bool(step.irreversible or step.tool.paid_by)
+        candidates = self._saga.steps if follows_all_others or step.locking else [step]
+        waits = [candidate.wait for candidate in candidates if candidate.wait]
         return next((wait.pending for wait in waits if wait.listening and not wait.hinted), None)
 
-    async def _run(self, request: CallRequest) -> JsonObject | None:
+    async def _serve(self, request: CallRequest, state: CallState) -> Reply:
+        """Run a call, and turn its result or its error into a reply."""
+        if self._is_over():
+            return Reply(error=HAS_ENDED, ended=await asyncio.shield(self._ended))
+        result = None
+        problem = ""
+        with self._lease.serving():
+            try:
+                result = await self._run(request, state)
+            except ToolError as error:
+                problem = error.for_model(request.tool)
+            except SagaFailed as error:
+                problem = error.cause.for_customer(workflow.info().workflow_id).message
+        self._lease.renew()
+        if not (self._saga.stopping or self._end):
+            return Reply(result=result, error=problem)
+        ended = await asyncio.shield(self._ended)
+        if ended.report.state is not SagaState.COMMITTED:
+            # The call may have succeeded, but it was undone with the others.
+            return Reply(error=problem or HAS_ENDED, ended=ended)
+        return Reply(result=result, error=problem, ended=ended)
+
+    async def _run(self, request: CallRequest, state: CallState) -> JsonObject | None:
+        """Return a call's result: an earlier one, a script's, a simulated one, or that of a new step."""
         details = request.details
         self._learn(details.seen)
-        earlier = self._identities.get(details.identity)
-        if earlier is not None and earlier.orphaned:
-            earlier.adopt(queue=details.queue, request=request.id)
-            if earlier.tool.repeatable and details.identity in self._in_flight:
-                self._steps[request.id] = earlier
-                return await asyncio.shield(self._calls[details.identity])
-        async with self._turn_of(details.identity, alone=bool(details.script_tools)):
-            if (result := self._result_of(details.identity)) is not None:
+        if state.step is not None and state.step.orphaned:
+            # The step's client was lost while the step ran. Its retries now run in this client's process.
+            state.step.adopt(queue=details.queue, request=request.id)
+            if state.step.tool.repeatable and state.running is not None and self._calls.is_in_flight(state):
+                self._calls.steps[request.id] = state.step
+                return await asyncio.shield(state.running)
+        is_script = bool(details.script_tools)
+        async with self._calls.turn_of(state, alone=is_script, has_pending_step=lambda: bool(self._saga.pending)):
+            if (result := state.result) is not None:
                 return result
-            if details.shares_task and (refusal := self._refusal_after_answer(request, details.identity)):
+            if details.shares_task and (refusal := refusal_after_answer(request, state)):
                 raise ToolRefused(refusal)
-            if details.script_tools:
-                result = await self._run_script(request, details)
-            elif (result := await self._simulate(request, details)) is None:
-                call = self._calls[details.identity] = asyncio.create_task(self._call(request))
-                return await call
-            self._results[details.identity] = result
-            return result
+            if is_script:
+                state.own_result = await self._scripts.run(request, state)
+            else:
+                state.own_result = await self._simulate(request)
+            if state.own_result is not None:
+                return state.own_result
+            state.running = asyncio.create_task(self._make_step(request))
+            return await state.running
 
-    def _refusal_after_answer(self, request: CallRequest, identity: str) -> str:
-        """Return the refusal of a call that has used its person's answer already: one approval allows one try."""
-        step = self._identities.get(identity)
-        if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
-            return ""
-        was_tried = step.attempts is not None and not step.not_called
-        return step.failure.message if was_tried or request.approved is False else ""
-
-    @asynccontextmanager
-    async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:
-        """Wait until a request may run, and mark it as in flight. One that may undo steps must run ``alone``."""
-
-        def must_wait() -> bool:
-            return identity in self._in_flight or bool(
-                self._alone or (alone and self._in_flight and not self._saga.pending)
-            )
-
-        while must_wait():
-            await workflow.wait_condition(lambda: not must_wait())
-        if alone and self._in_flight:
-            raise ToolRefused("another call is still pending: wait for its result first")
-        self._in_flight.add(identity)
-        self._alone = {identity} if alone else set()
-        try:
-            yield
-        finally:
-            self._in_flight.remove(identity)
-            self._alone.discard(identity)
-
-    async def _simulate(self, request: CallRequest, details: CallDetails) -> JsonObject | None:
+    async def _simulate(self, request: CallRequest) -> JsonObject | None:
         """Return a made-up result for a call that a dry run skips; None if the call has to be made."""
         if self._dry_run is None:
             return None
-        call = await self._prepare(request, details)
-        asks = self._guard.judge(call) or details.ask
+        call = await self._prepare(request)
+        asks = self._guard.judge(call) or request.details.ask
         if not self._dry_run.skips(call, asks):
             return None
         result = await self._dry_run.simulate(self._guard, call, asks)
         return result if isinstance(result, dict) else {}
 
-    async def _run_script(self, request: CallRequest, details: CallDetails) -> JsonObject:
-        """Run a model's script. Any process of the application runs its steps, so it outlives its sender."""
+    async def _make_step(self, request: CallRequest) -> JsonObject | None:
+        def is_stopped() -> bool:
+            return self._is_over() or request.id in self._calls.cancelled
 
-        def detach(step: Step) -> None:
-            step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
-
-        if failure := self._half_done.get(details.identity):
-            raise failure
-        tools = {tool.name: tool for tool in map(DescribedTool.as_tool, details.script_tools)}
-        self._guard.follows_values |= any(tool.trust.sensitive is not None for tool in tools.values())
-        runner, call = ScriptRunner(self._guard, self._dry_run, tools, detach), await self._prepare(request, details)
-        plan = self._plans.get(details.identity)
-        if plan is None or plan.script != call.args["script"]:
-            plan = await runner.plan(call)
-            # Nobody has seen this plan yet.
-            request = request.model_copy(update={"approved": None}) if request.approved else request
-        if self._dry_run is not None:
-            return plan.result.model_dump(mode="json")
-        self._plans[details.identity] = plan
-        admitted = self._decide(request, details, plan.added_to(call), details.ask or plan.asks)
-        del self._plans[details.identity]
-        owned = {*self._guard.seen.owned}
-        try:
-            result = await runner.execute(plan, admitted)
-        except ToolRefused as failure:
-            if any(step.may_be_in_effect for step in self._saga.steps[admitted.step.no :]):
-                # A repeat would have these effects again.
-                self._half_done[details.identity] = failure
-            raise
-        finally:
-            self._script_ids |= {*self._guard.seen.owned} - owned
-        return result.model_dump(mode="json")
-
-    async def _prepare(self, request: CallRequest, details: CallDetails) -> Call:
-        # The client does not know which kinds of ids the calls of its scripts have returned.
-        tool = checking_ids(details.tool.as_tool(), request.args, self._script_ids)
-        return await self._guard.prepare(tool, AnyObject(request.args), Caller(details.agent or self._start.agent))
+        await self._guard.call(lambda: self._admit(request), is_stopped)
+        return result_of(self._calls.steps[request.id])
 
     async def _admit(self, request: CallRequest) -> Admitted:
+        """Register a call as a step, and tell the step in which process its code runs."""
         details = request.details
-        admitted = self._decide(request, details, await self._prepare(request, details), details.ask)
+        admitted = self._register(request, await self._prepare(request), details.ask)
         step = admitted.step
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
         # Another process may commit, so any can make a queued call.
-        runs_anywhere = step.tool.outbox or details.queue is None
-        caller = {} if runs_anywhere else {"queue": details.queue, "environment": details.environment}
-        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
-        step.lease, step.adoptable = self._start.lease, bool(self._client)
+        if details.queue is not None and not step.tool.outbox:
+            step.call = step.call.model_copy(update={"queue": details.queue, "environment": details.environment})
+        step.lease = self._start.lease
+        step.adoptable = bool(self._client)
         step.waited_for_locks = details.waited_for_locks
         if self._start.rollback != "on_refusal":
             # The graph may handle a provider's outage.
-            _fail_alone(step)
+            fail_alone(step)
         return admitted
 
-    def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
-        """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
+    async def _prepare(self, request: CallRequest) -> Call:
+        details = request.details
+        # The client does not know which kinds of ids the calls of its scripts have returned.
+        tool = checking_ids(details.tool.as_tool(), request.args, self._scripts.returned_ids)
+        return await self._guard.prepare(tool, AnyObject(request.args), Caller(details.agent or self._start.agent))
+
+    def _register(self, request: CallRequest, call: Call, clients_rule: str | None) -> Admitted:
+        """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""
         if request.client != self._client:
             raise ToolRefused("not run, because its worker was lost")
-        rule = self._guard.judge(call)
-        is_rejected = request.approved is False or details.identity in self._rejections
-        rule = (None if call.repeated else ask) or rule or ("user" if is_rejected else None)
-        consent = self._consent(request, details, call)
-        if consent is not None and consent.answer == "refused":
-            self._rejections[details.identity] = consent
-        # Without a known user, the guard refuses a call that needs four eyes.
-        if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
-            if details.identity not in self._questions:
-                self._ask(details.identity, call, rule)
-            raise Deferred("it waits for an approval")
-        if not self._client:
-            # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
-            self._questions.pop(details.identity, None)
-        admitted = self._guard.admit(call, ask=rule, consent=consent)
-        self._steps[request.id] = self._identities[details.identity] = admitted.step
+        state = self._calls.named(request.details.identity)
+        admitted = self._questions.admit(request, state, call, clients_rule)
+        state.step = admitted.step
+        self._calls.steps[request.id] = admitted.step
         return admitted
-
-    def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:
-        """Return the answer to a call's approval, if any. A grant covers only the arguments and price it showed."""
-        if rejection := self._rejections.get(details.identity):
-            return rejection
-        if request.approved is False:
-            return Consent("refused", by="user", reason=details.reason)
-        if question := self._questions.get(details.identity):
-            _, asked, answer = question
-            unchanged = replace(call, tool=asked.tool) == asked
-            if answer.done() and (unchanged or answer.result().consent.answer != "granted"):
-                return answer.result().consent
-            if not unchanged:
-                del self._questions[details.identity]
-        return Consent("granted", by="user") if self._is_granted_by_user(request, details.identity, call) else None
-
-    def _is_granted_by_user(self, request: CallRequest, identity: str, call: Call) -> bool:
-        """Whether the client's user has granted the last approval of a call, and has seen the call as it is now."""
-        if not request.approved or self._start.policy.four_eyes or identity not in self._shown:
-            return False
-        approval_id, shown = self._shown[identity]
-        is_edited = call.args != shown.args
-        is_unchanged = replace(call, tool=shown.tool) == shown
-        return request.question == approval_id and (is_edited or is_unchanged)
-
-    def _ask(self, identity: str, call: Call, rule: str) -> None:
-        self._asked += 1
-        approval_id, policy, principal = f"{self._saga.id}:a{self._asked}", self._start.policy, self._start.principal
-        context = StepContext(
-            saga_id=self._saga.id,
-            step_no=len(self._saga.steps) + 1,
-            key=approval_id,
-            principal=principal,
-            agent=call.caller.agent,
-            rule=rule,
-        )
-        answer = self._guard.approvals.request(
-            Step(call.tool, context, call.args),
-            approval_id=approval_id,
-            cost=call.price,
-            current=call.current,
-            origins=self._guard.seen.untrusted_values(call.tool, call.args),
-            expires_in=policy.approval_within,
-            requester=principal.user if policy.four_eyes else None,
-            stopped=lambda: self._is_over() or approval_id not in self._questions.get(identity, ()),
-        )
-        self._shown[identity] = (approval_id, call)
-        self._questions[identity] = (approval_id, call, asyncio.create_task(answer))
-
-
-def _fail_alone(step: Step) -> None:
-    """Have the executor undo only this step if it fails, and not the whole saga."""
-    step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
-
-
-def _outlives_sender(step: Step) -> bool:
-    """Whether a call is under way without the process that has sent it."""
-    runs_on_worker = step.call.queue is None and step.outcome is None and not step.tool.outbox
-    return step.orphaned or runs_on_worker
-
-
-def result_of(step: Step) -> JsonObject | None:
-    """What a client gets for a call; None unless it is done or queued."""
-    if step.tool.outbox and ((step.queued and step.outcome is None) or step.outcome is Outcome.DONE):
-        return Queued().model_dump()
-    return step.result if step.outcome is Outcome.DONE else None

@@ -1,0 +1,205 @@
+"""What a client-driven saga knows of each call of its client.
+
+A client may send one call several times: after an approval, after a crash, or because LangGraph runs a node again. Each
+request has a new id, and the call keeps its *identity*::
+
+    request 1, identity A    answered: "it waits for an approval"
+    request 2, identity A    becomes step 1, and is answered with its result
+    request 3, identity A    gets that result again, and nothing is called
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from temporalio import workflow
+
+from countermand.saga.driven.messages import Reply
+from countermand.saga.execution.step import Step
+from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.pending import Queued
+from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.policy.approvals import ClosedApproval
+from countermand.saga.policy.calls import Call, Consent
+from countermand.saga.policy.script import ScriptPlan
+
+
+class Question(NamedTuple):
+    """A request for approval: its id, the call as a person sees it, and the task that waits for their decision."""
+
+    id: str
+    call: Call
+    decision: asyncio.Task[ClosedApproval]
+
+
+@dataclass
+class Unanswered:
+    """A request that was answered only with "pending", and is still being served.
+
+    Attributes:
+        request_id: The request.
+        reply: Its final reply.
+        behind: Another call's pending step, if that is what the request waits for.
+    """
+
+    request_id: str
+    reply: asyncio.Task[Reply]
+    behind: Step | None = None
+
+
+@dataclass
+class CallState:
+    """One call, over all requests with its identity.
+
+    Attributes:
+        identity: Chosen by the client, from the call's place in its run.
+        step: Its latest step. A call that was refused gets another one when it is sent again.
+        running: The task that makes that step.
+        own_result: The result of a script or of a simulated call, which no step has.
+        unanswered: Its request that waits for a pending step.
+        question: Its open request for approval, or one whose decision it has yet to use.
+        last_question: The latest of its requests for approval, also after that was closed.
+        rejection: A person's refusal, which also answers every later request.
+        plan: For a script, what a dry run of it has found, while that waits for an approval.
+        half_done: For a script, the error that has stopped it after some of its effects.
+    """
+
+    identity: str
+    step: Step | None = None
+    running: asyncio.Task[JsonObject | None] | None = None
+    own_result: JsonObject | None = None
+    unanswered: Unanswered | None = None
+    question: Question | None = None
+    last_question: Question | None = None
+    rejection: Consent | None = None
+    plan: ScriptPlan | None = None
+    half_done: ToolRefused | None = None
+
+    @property
+    def result(self) -> JsonObject | None:
+        """What a repeat of the call gets; None unless the call is done or queued."""
+        if self.own_result is not None:
+            return self.own_result
+        # The step of a script only says that the script has started.
+        if self.step is None or self.step.tool.name == RUN_PLAN_SCRIPT:
+            return None
+        return result_of(self.step)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether its result is that of an earlier call, by ``once_per``."""
+        return self.step is not None and self.step.repeated
+
+    @property
+    def outlives_sender(self) -> bool:
+        """Whether its step is under way without the process that has sent the call."""
+        step = self.step
+        if step is None:
+            return False
+        runs_on_worker = step.call.queue is None and step.outcome is None and not step.tool.outbox
+        return step.orphaned or runs_on_worker
+
+
+class Calls:
+    """The calls of a saga, and which of them are being served.
+
+    Attributes:
+        steps: The step of each request, by the request's id.
+        cancelled: The ids of the requests that the client has cancelled.
+    """
+
+    def __init__(self) -> None:
+        self.steps: dict[str, Step] = {}
+        self.cancelled: set[str] = set()
+        self._calls: dict[str, CallState] = {}
+        self._in_flight: set[str] = set()
+        self._alone: str | None = None
+
+    def named(self, identity: str) -> CallState:
+        """The call with this identity; a new one if no request has had it yet."""
+        if identity not in self._calls:
+            self._calls[identity] = CallState(identity)
+        return self._calls[identity]
+
+    def find(self, identity: str) -> CallState | None:
+        """The call with this identity, for a query, which must change nothing."""
+        return self._calls.get(identity)
+
+    def done(self) -> tuple[str, ...]:
+        """The identities of the calls that a client has to account for: they have their effect, or may at any time."""
+        return tuple(
+            identity
+            for identity, call in self._calls.items()
+            if call.result is not None or call.outlives_sender or identity == self._alone
+        )
+
+    def is_in_flight(self, call: CallState) -> bool:
+        """Whether a request of a call is being served."""
+        return call.identity in self._in_flight
+
+    @asynccontextmanager
+    async def turn_of(
+        self, call: CallState, *, alone: bool, has_pending_step: Callable[[], bool]
+    ) -> AsyncGenerator[None]:
+        """Wait until a request may be served, and mark its call as in flight for the body.
+
+        The requests of one call take turns. A script may undo steps, so it runs ``alone``.
+
+        Raises:
+            ToolRefused: A script would have to wait for a pending step, which may take days.
+        """
+
+        def must_wait() -> bool:
+            if self.is_in_flight(call) or self._alone is not None:
+                return True
+            return alone and bool(self._in_flight) and not has_pending_step()
+
+        # Several requests may wake at once, and the first of them makes the others wait again.
+        while must_wait():
+            await workflow.wait_condition(lambda: not must_wait())
+        if alone and self._in_flight:
+            raise ToolRefused("another call is still pending: wait for its result first")
+        self._in_flight.add(call.identity)
+        if alone:
+            self._alone = call.identity
+        try:
+            yield
+        finally:
+            self._in_flight.remove(call.identity)
+            if alone:
+                self._alone = None
+
+    def cancel(self, request_id: str) -> None:
+        """Stop the step of a request and undo it, unless it is irreversible. The saga stays open."""
+        self.cancelled.add(request_id)
+        step = self.steps.get(request_id)
+        if step is None or step.task is None or step.irreversible:
+            return
+        # A later client may have taken the step over, or is about to.
+        if step.call.request == request_id and not step.orphaned:
+            fail_alone(step)
+            step.withdrawn = True
+            step.task.cancel()
+
+    def orphan_running_steps(self) -> None:
+        """Note that the client is gone. The steps that were running in its process wait for another client."""
+        for call in self._calls.values():
+            if (step := call.step) is not None:
+                step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
+
+
+def fail_alone(step: Step) -> None:
+    """Have the executor undo only this step if it fails, and not the whole saga."""
+    step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
+
+
+def result_of(step: Step) -> JsonObject | None:
+    """What a client gets for a step; None unless the step is done or queued."""
+    is_queued = step.queued and step.outcome is None
+    is_done = step.outcome is Outcome.DONE
+    if step.tool.outbox and (is_queued or is_done):
+        return Queued().model_dump()
+    return step.result if is_done else None

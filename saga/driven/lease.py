@@ -1,0 +1,67 @@
+"""The lease of a client-driven saga: how long its client may be silent before the saga ends by itself.
+
+Say the lease is 30 s. A client renews it every 10 s, and with each request. If its process dies, the saga is rolled
+back 30 s after the last renewal. A run that waits for a person pauses the saga instead, and names a longer time.
+"""
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import timedelta
+
+from temporalio import workflow
+
+
+class Lease:
+    """The time that a client has left.
+
+    Attributes:
+        duration: How long the client may be silent at present.
+        is_paused: Whether the client has left on purpose, for another one to resume the saga.
+        awaits_message: Whether the client's run has ended, and the thread's next message may continue the saga.
+    """
+
+    def __init__(self, duration: timedelta) -> None:
+        self.duration = duration
+        self.is_paused = False
+        self.awaits_message = False
+        self._usual_duration = duration
+        self._renewed = workflow.now()
+        self._requests = 0
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the saga is working on a call of the client's."""
+        return self._requests > 0
+
+    @property
+    def time_left(self) -> timedelta:
+        """How long until the client counts as gone. No time passes while the client waits for a reply."""
+        if self.is_serving:
+            return self.duration
+        return self._renewed + self.duration - workflow.now()
+
+    @contextmanager
+    def serving(self) -> Generator[None]:
+        """Stop the clock while the body works on a call."""
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    def renew(self) -> None:
+        """Start the client's time again."""
+        self._renewed = workflow.now()
+
+    def pause(self, deadline: timedelta | None, *, for_message: bool) -> None:
+        """Wait for ``deadline`` to be resumed. Without one, the client has only sent notes, and is still there."""
+        self.duration = deadline or self.duration
+        self.is_paused = deadline is not None
+        self.awaits_message = for_message
+        self.renew()
+
+    def resume(self) -> None:
+        """Give a new client the usual time."""
+        self.duration = self._usual_duration
+        self.is_paused = False
+        self.renew()

@@ -1,0 +1,160 @@
+"""Approvals in a client-driven saga.
+
+A call that needs an approval is answered at once, and becomes a step only when it is sent again after the decision. A
+step that waited in the saga would hold up its siblings, and could start when no process is there to make the call.
+
+The decision comes in one of two ways. An operator sends it to the saga, as from the inbox. Or the client's own user
+answers the graph's interrupt, and the client sends that answer along with the call::
+
+    call pay(amount=900)                              "it waits for an approval", with the request run-7:a1
+    call pay(amount=900), approved for run-7:a1       becomes a step
+
+A grant covers only what the person has seen. Had the price changed meanwhile, the second call would ask again.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+from countermand.saga.driven.calls import CallState, Question
+from countermand.saga.driven.messages import CallRequest, OpenTransaction
+from countermand.saga.execution.executor import Executor
+from countermand.saga.execution.step import Step
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import Outcome, StepContext
+from countermand.saga.policy.calls import Admitted, Call, Consent
+from countermand.saga.policy.guard import Deferred, Guard
+
+
+class Questions:
+    """Asks for the approvals of a saga's calls, and admits the calls that need none or have theirs.
+
+    Args:
+        saga: The saga's executor.
+        guard: Its guard.
+        start: Has its policy and its principal.
+        is_over: Whether the saga takes no more calls, which closes all requests for approval.
+
+    Attributes:
+        asked: How many requests for approval there have been.
+    """
+
+    def __init__(self, saga: Executor, guard: Guard, start: OpenTransaction, is_over: Callable[[], bool]) -> None:
+        self.asked = 0
+        self._saga = saga
+        self._guard = guard
+        self._policy = start.policy
+        self._principal = start.principal
+        self._is_over = is_over
+
+    def admit(self, request: CallRequest, state: CallState, call: Call, clients_rule: str | None) -> Admitted:
+        """Register a call as a step. ``clients_rule`` is a rule of the client's own by which it needs an approval.
+
+        Raises:
+            Deferred: The call waits for an approval.
+        """
+        rule = self._rule_for(request, state, call, clients_rule)
+        consent = self._consent_to(request, state, call)
+        if consent is not None and consent.answer == "refused":
+            state.rejection = consent
+        # Without a known user, the guard refuses a call that needs four eyes.
+        can_be_approved = bool(self._principal.user) or not self._policy.four_eyes
+        if rule and consent is None and can_be_approved:
+            if state.question is None:
+                self.ask(state, call, rule)
+            raise Deferred("it waits for an approval")
+        # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
+        is_served = request.client != 0
+        if not is_served:
+            state.question = None
+        return self._guard.admit(call, ask=rule, consent=consent)
+
+    def ask(self, state: CallState, call: Call, rule: str) -> Question:
+        """Open a request for the approval of a call. It is closed when the call gets another, or the saga ends."""
+        self.asked += 1
+        approval_id = f"{self._saga.id}:a{self.asked}"
+        context = StepContext(
+            saga_id=self._saga.id,
+            step_no=len(self._saga.steps) + 1,
+            key=approval_id,
+            principal=self._principal,
+            agent=call.caller.agent,
+            rule=rule,
+        )
+
+        def is_withdrawn() -> bool:
+            return self._is_over() or state.question is None or state.question.id != approval_id
+
+        decision = self._guard.approvals.request(
+            Step(call.tool, context, call.args),
+            approval_id=approval_id,
+            cost=call.price,
+            current=call.current,
+            origins=self._guard.seen.untrusted_values(call.tool, call.args),
+            expires_in=self._policy.approval_within,
+            requester=self._principal.user if self._policy.four_eyes else None,
+            stopped=is_withdrawn,
+        )
+        question = Question(approval_id, call, asyncio.create_task(decision))
+        state.question = question
+        state.last_question = question
+        return question
+
+    async def still_open(self, question: Question) -> ApprovalRequest | None:
+        """A question as the client shows it; None if it has been decided."""
+        # The task of a new question has yet to register it with the guard.
+        await asyncio.sleep(0)
+        return next((approval for approval in self._guard.approvals.pending if approval.id == question.id), None)
+
+    def _rule_for(self, request: CallRequest, state: CallState, call: Call, clients_rule: str | None) -> str | None:
+        """The rule by which a call needs an approval; None if it needs none."""
+        policys_rule = self._guard.judge(call)
+        if clients_rule and not call.repeated:
+            return clients_rule
+        if policys_rule:
+            return policys_rule
+        # A person's no counts even if no rule asks for their yes any more.
+        is_rejected = request.approved is False or state.rejection is not None
+        return "user" if is_rejected else None
+
+    def _consent_to(self, request: CallRequest, state: CallState, call: Call) -> Consent | None:
+        """The decision on a call's approval, if there is one."""
+        if state.rejection is not None:
+            return state.rejection
+        if request.approved is False:
+            return Consent("refused", by="user", reason=request.details.reason)
+        if (question := state.question) is not None:
+            is_unchanged = _is_same_call(call, question.call)
+            if question.decision.done():
+                consent = question.decision.result().consent
+                if is_unchanged or consent.answer != "granted":
+                    return consent
+            if not is_unchanged:
+                state.question = None
+        if self._is_granted_by_user(request, state, call):
+            return Consent("granted", by="user")
+        return None
+
+    def _is_granted_by_user(self, request: CallRequest, state: CallState, call: Call) -> bool:
+        """Whether the client's user has granted the last approval of a call, and has seen the call as it is now."""
+        shown = state.last_question
+        if not request.approved or self._policy.four_eyes or shown is None or request.question != shown.id:
+            return False
+        # Other arguments than those that were shown are the user's own.
+        is_edited = call.args != shown.call.args
+        return is_edited or _is_same_call(call, shown.call)
+
+
+def refusal_after_answer(request: CallRequest, state: CallState) -> str:
+    """The refusal of a call that has used its person's answer already, or else nothing: one approval allows one try."""
+    step = state.step
+    if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
+        return ""
+    was_tried = step.attempts is not None and not step.not_called
+    was_rejected = request.approved is False
+    return step.failure.message if was_tried or was_rejected else ""
+
+
+def _is_same_call(call: Call, shown: Call) -> bool:
+    # Each request describes its tool anew, so the two tools are never equal.
+    return replace(call, tool=shown.tool) == shown
