@@ -43,7 +43,7 @@ from langchain_core.messages import BaseMessage
 from countermand.agents.calls.langgraph_internals import Counters, running_runnable
 from countermand.agents.calls.positions import SERIES_LENGTH, Child, ChildKind, Request
 from countermand.agents.calls.remote import fast_digest
-from countermand.agents.calls.step import Task
+from countermand.agents.calls.task import Task
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import CountermandError
 

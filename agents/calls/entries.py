@@ -1,8 +1,24 @@
-"""One call in a transaction's memo, and when a later call counts as a reaction to a refused one."""
+"""One call in a transaction's memo, and when a later call counts as a reaction to a refused one.
+
+A call's ``status`` says what is known of its effect. Only these methods change it::
+
+    NO_EFFECT     a new call; or after answer() with a refusal
+    MAY_LAND      after expect_effect(): the call is pending, or its caller was cancelled
+    HAS_RESULT    after answer() with a result
+
+    NO_EFFECT ──expect_effect()──► MAY_LAND ──answer()──► HAS_RESULT, or back to NO_EFFECT
+        └────────────────────answer()─────────────────────────┘
+
+Three other things are independent of the status. A call is ``running`` from its start, or from ``repeat()``, until
+``finish()`` or ``refuse()``. It is ``released`` from ``await_repeat()`` until a task claims it. And after
+``supersede()``, it does not count at the run's end. So a call can be released and running at once: its node has timed
+out, and the call's reply is still on its way.
+"""
 
 import json
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
+from enum import StrEnum
 
 from pydantic import BaseModel, Field
 
@@ -11,6 +27,14 @@ from countermand.agents.calls.positions import HANDLER, Position, without_number
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Text
+
+
+class Status(StrEnum):
+    """What is known of a call's effect."""
+
+    NO_EFFECT = "no_effect"
+    MAY_LAND = "may_land"
+    HAS_RESULT = "has_result"
 
 
 class Entry(BaseModel):
@@ -33,7 +57,7 @@ class Entry(BaseModel):
         queued: It waits in the outbox for the commit.
         shared: Every process of its release has its tool. One that lacks the tool can't continue its run.
         locks: It takes a lock, or may.
-        done: It has a result, or may have its effect at any time.
+        released: The graph has lost its result, and has to make the call again.
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
@@ -60,8 +84,7 @@ class Entry(BaseModel):
     queued: bool = False
     shared: bool = False
     locks: bool = False
-    done: bool = False
-    has_result: bool = False
+    status: Status = Status.NO_EFFECT
     released: bool = False
     superseded: bool = False
     excused: bool = False
@@ -70,6 +93,16 @@ class Entry(BaseModel):
     answers: tuple[Answer, ...] = ()
     running: bool = Field(default=False, exclude=True)
     refusal: Text = ""
+
+    @property
+    def done(self) -> bool:
+        """Whether it has a result, or may have its effect at any time."""
+        return self.status is not Status.NO_EFFECT
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a repeat gets its result at once."""
+        return self.status is Status.HAS_RESULT
 
     @property
     def is_refused(self) -> bool:
@@ -102,9 +135,47 @@ class Entry(BaseModel):
         if decision := decisions.get(question.interrupt_id):
             self.answers = (*self.answers, Answer(question=question, decision=decision))
 
+    def repeat(self, position: Position) -> None:
+        """Record that the task at a position makes the call again."""
+        self.claim(position)
+        self.running = True
+        self.superseded = False
+        self.made = datetime.now(UTC)
+
+    def expect_effect(self) -> None:
+        """Record that the call may have its effect at any time, so that the run has to account for it."""
+        if self.status is Status.NO_EFFECT:
+            self.status = Status.MAY_LAND
+
+    def answer(self, *, has_result: bool, refusal: str) -> None:
+        """Record the saga's reply. A call that has interrupted its run has neither a result nor a refusal."""
+        if has_result and self.refusal:
+            # The stored results of other tasks have its earlier refusal, and know nothing of its effect.
+            self.drop_holders(lambda holder: holder != self.position)
+        self.status = Status.HAS_RESULT if has_result else Status.NO_EFFECT
+        self.refusal = refusal
+
+    def refuse(self, refusal: str) -> None:
+        """Record that the call has ended before it reached the saga."""
+        self.refusal = refusal
+        self.finish()
+
+    def finish(self) -> None:
+        """Record that no caller waits for the call any more."""
+        self.running = False
+
+    def supersede(self) -> None:
+        """Leave the call out when the run is judged."""
+        self.superseded = True
+
+    def await_repeat(self) -> None:
+        """Release the call: the graph no longer has its result, and an equal call may claim it."""
+        self.released = True
+
     def abandon(self) -> None:
-        """Release the call, because the code that made it has failed."""
-        self.released |= self.done or self.running
+        """Release the call, because the code that made it has failed. A refusal stays a refusal."""
+        if self.done or self.running:
+            self.await_repeat()
         self.drop_holders(lambda holder: holder == self.position)
 
     def add_id(self, call_id: str | None) -> None:
@@ -125,7 +196,7 @@ class Entry(BaseModel):
     def release(self, is_lost: Callable[[Position], bool]) -> None:
         """Release the call if the result of its task is lost for good, as ``is_lost`` says of a position."""
         if is_lost(self.position):
-            self.released = True
+            self.await_repeat()
         self.drop_holders(is_lost)
 
     def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:

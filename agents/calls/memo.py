@@ -92,7 +92,8 @@ class CallMemo:
         self._failed_children: set[tuple[Position, Child]] = set()
         self._sent: JsonObject = {}
         self._sent_entries: dict[str, tuple[object, ...]] = {}
-        self._writer, self._requests = uuid.uuid4().hex[:8], 0
+        self._writer = uuid.uuid4().hex[:8]
+        self._requests = 0
         self._unacknowledged: dict[str, tuple[int, JsonValue]] = {}
         self._lock = threading.RLock()
 
@@ -152,19 +153,24 @@ class CallMemo:
         notes.pop(RISK, None)
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
         self.undeclared.update(() if committed_in else undeclared)
-        for entry in map(Entry.model_validate, notes.values()):
-            if committed_in and not entry.committed_in:
-                # A call that was cancelled counts as done until its saga has ended.
-                entry.done = False
-            entry.done |= entry.identity in progress.done
-            entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
-            if entry.done or not committed_in:
-                self.entries.append(entry)
+        for note in notes.values():
+            self._load_entry(Entry.model_validate(note), progress, committed_in=committed_in, finishes=finishes)
         if committed_in or finishes:
-            self._runs.paused, self._runs.finishes = [], finishes
+            self._runs.paused = []
+            self._runs.finishes = finishes
         if committed_in:
             self.decision = Wish()
             self._runs.replays = True
+
+    def _load_entry(self, entry: Entry, progress: Progress, *, committed_in: str, finishes: str) -> None:
+        if entry.identity in progress.done:
+            entry.expect_effect()
+        elif committed_in and not (entry.committed_in and entry.done):
+            # Whatever the note says: a call that was cancelled counts as done until its saga has ended.
+            return
+        if entry.done and not entry.committed_in:
+            entry.committed_in = committed_in or finishes
+        self.entries.append(entry)
 
     def continue_kept(self, progress: Progress, saga_id: str) -> None:
         """Restore the memo of a run that was stopped and kept. Unlike a replay, it has to account for those calls."""
@@ -213,14 +219,16 @@ class CallMemo:
             notes[UNDECLARED] = [*sorted(self.undeclared)]
         if self.risk or RISK in self._sent:
             notes[RISK] = self.risk
-        sent, self._sent = self._sent, notes
-        changes = {key: note for key, note in notes.items() if sent.get(key) != note}
+        changes = {key: note for key, note in notes.items() if self._sent.get(key) != note}
+        self._sent = notes
         for entry in self.entries:
             # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
-            state = (self._is_loose(entry) and not entry.is_refused, *vars(entry).values())
+            is_released = self._is_loose(entry) and not entry.is_refused
+            state = (is_released, *vars(entry).values())
             if self._sent_entries.get(entry.identity) != state:
                 self._sent_entries[entry.identity] = state
-                changes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {"released": state[0]}
+                note = entry.model_dump(mode="json", exclude_defaults=True)
+                changes[entry.identity] = note | {"released": is_released}
         return changes
 
     def task_started(self, position: Position) -> None:
@@ -234,7 +242,7 @@ class CallMemo:
                 entry.release(lambda made_at: _is_replaced(made_at, by=position))
                 # The refusals of a node stand, since its handler need not try them again.
                 if is_handled(entry.position, by=position) and (entry.done or entry.running):
-                    entry.released = True
+                    entry.await_repeat()
 
     def task_failed(self, position: Position) -> None:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
@@ -288,7 +296,7 @@ class CallMemo:
             for entry in self.entries:
                 child = child_of(parent, entry.position)
                 if child is not None and is_left(child):
-                    entry.released = True
+                    entry.await_repeat()
         self.unfinished.leave_children(parent, is_left)
 
     def holding_children(self, parent: Position) -> set[Child]:
@@ -311,15 +319,13 @@ class CallMemo:
             A call that another task has claimed meanwhile, if there is one. The graph takes that effect for two.
         """
         with self._lock:
-            held = [
-                (entry, holders[-1])
-                for entry in self.entries
-                if (holders := [holder for holder in entry.held_by if child_of(parent, holder) == child])
-            ]
             shared = None
-            for entry, holder in held:
+            for entry in self.entries:
+                holders = [holder for holder in entry.held_by if child_of(parent, holder) == child]
+                if not holders:
+                    continue
                 if self._is_loose(entry):
-                    entry.claim(holder)
+                    entry.claim(holders[-1])
                 elif child_of(parent, entry.position) != child:
                     shared = entry
             self._failed_children.discard((parent, child))
@@ -339,7 +345,10 @@ class CallMemo:
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
         with self._lock:
-            (self._failed.add if failed else self._failed.discard)((parent, graph))
+            if failed:
+                self._failed.add((parent, graph))
+            else:
+                self._failed.discard((parent, graph))
 
     def stopped_by_error(self, graph: str, step: int) -> None:
         """Clear the failure marks of the tasks through which an error propagated out of the run at ``step``.
@@ -396,10 +405,7 @@ class CallMemo:
             ]
             if repeated:
                 entry = min(repeated, key=lambda entry: _distance(entry, position))
-                entry.claim(position)
-                entry.running = True
-                entry.superseded = False
-                entry.made = datetime.now(UTC)
+                entry.repeat(position)
                 return entry
             return self._add(position, tool, args, by_model=by_model)
 
@@ -424,21 +430,20 @@ class CallMemo:
             else:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.add_id(call_id)
-                entry.refusal = refusal
-                entry.running = False
+                entry.refuse(refusal)
                 entry.excused = excused
 
     def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
         """Record the refusal of a call that failed code has left running. It counts if its result is used later."""
         with self._lock:
             entry = self._add(position, tool, args, by_model=False)
-            entry.refusal = refusal
-            entry.running = False
-            entry.released = True
+            entry.refuse(refusal)
+            entry.await_repeat()
 
     def call_beside(self, position: Position, call_id: str | None) -> Entry | None:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
-        parent, task = position[:-1], position[-1]
+        parent = position[:-1]
+        task = position[-1]
         for entry in self._within(parent, task.graph, from_step=task.step):
             if call_id in entry.call_ids and entry.position[len(parent)].step == task.step:
                 return entry
@@ -487,10 +492,10 @@ class CallMemo:
 
         Either can happen when a run leaves a background job behind.
         """
-        calls = (entry for graph in self.running_graphs.copy() for entry in self._within(*graph))
-        return any(entry.running for entry in self.entries) or any(
-            entry.done and not entry.superseded for entry in calls
-        )
+        if any(entry.running for entry in self.entries):
+            return True
+        calls = [entry for graph in self.running_graphs.copy() for entry in self._within(*graph)]
+        return any(entry.done and not entry.superseded for entry in calls)
 
     def objections(self) -> tuple[object, ...]:
         """Return a snapshot of everything that could prevent a commit, for comparison with another snapshot."""
@@ -510,9 +515,14 @@ class CallMemo:
             return [entry for entry in self.effects() if self._is_loose(entry)]
 
     def skipped_for_good(self, entry: Entry) -> Entry | None:
-        """Return a forgotten effect that a call may be repeating in other words, if no rollback would undo the call."""
-        skipped = [other for other in self.forgotten() if other.identity in entry.skips] if entry.skips else []
-        return skipped[0] if skipped and any(each.pivots for each in (entry, *self.effects())) else None
+        """Find an earlier effect that a call may duplicate, if no rollback would undo the call.
+
+        Say a retried node sends an email before it has repeated its payment. If it then makes another payment, the run
+        has to be rolled back, but the email has passed the pivot.
+        """
+        if not entry.skips or not any(each.pivots for each in (entry, *self.effects())):
+            return None
+        return next((other for other in self.forgotten() if other.identity in entry.skips), None)
 
     def reworded_by(self, entry: Entry) -> Entry | None:
         """Find a forgotten effect that a call may duplicate, since the same task has had it with the same tool.
@@ -530,7 +540,9 @@ class CallMemo:
 
         The task may be trying the job again, or may want it done twice. Nothing tells these two apart.
         """
-        for other in self.effects() if entry.job else ():
+        if not entry.job:
+            return None
+        for other in self.effects():
             is_equal = (other.tool, other.args, other.job) == (entry.tool, entry.args, entry.job)
             if is_equal and not self._is_loose(other) and _are_in_other_children(entry.position, other.position):
                 return other
@@ -549,14 +561,21 @@ class CallMemo:
         while any(entry.identity == identity for entry in self.entries):
             identity = digest(identity)[-24:]
         values = {name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()}
-        entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, made=datetime.now(UTC))
-        entry.values, entry.running = values, True
+        entry = Entry(
+            identity=identity,
+            position=position,
+            tool=tool,
+            args=fingerprint,
+            values=values,
+            made=datetime.now(UTC),
+            running=True,
+        )
         entry.claim(position)
         refused = (other for other in self.entries if other.is_refused and other.tool == tool)
         tries = [other for other in refused if follows(entry, other, by_model=by_model)]
         # It is the second try of one call at most: with the same arguments, or else with invalid ones.
         if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
-            max(first_tries, key=lambda other: other.args).superseded = True
+            max(first_tries, key=lambda other: other.args).supersede()
         entry.after = tuple(other.identity for other in tries if other.is_refused)
         entry.skips = tuple(other.identity for other in self.forgotten() if not are_parallel(position, other.position))
         self.entries.append(entry)
@@ -589,7 +608,8 @@ class CallMemo:
 
 def _is_replaced(made_at: Position, *, by: Position) -> bool:
     """Whether the start of the task at ``by`` shows that the graph has lost the result of the task at ``made_at``."""
-    parent, task = by[:-1], by[-1]
+    parent = by[:-1]
+    task = by[-1]
     if not is_within(made_at, parent, task.graph):
         return False
     level, *below = made_at[len(parent) :]

@@ -11,7 +11,9 @@ from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
-from countermand.agents.calls.step import StepCall, Task, running_tool
+from countermand.agents.calls.step import StepCall
+from countermand.agents.calls.task import Task
+from countermand.agents.calls.tool_code import running_tool
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
@@ -111,7 +113,7 @@ class CallScope:
         if (task := self.task()) is not None:
             self.transaction.apply_options()
             entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
-            entry.running, entry.refusal = False, f"{name}: {why}"
+            entry.refuse(f"{name}: {why}")
             entry.add_id(call_id)
             entry.excused = self.may_continue
 

@@ -23,8 +23,8 @@ from langchain_core.messages import AIMessage, ToolCall, ToolMessage
 from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
+from countermand.agents.calls.arguments import without_defaults
 from countermand.agents.calls.positions import Level, Position
-from countermand.agents.calls.step import without_defaults
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.calls.unfinished import Agent, Stop
 from countermand.agents.models.answers import why_incomplete

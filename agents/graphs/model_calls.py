@@ -15,7 +15,7 @@ from typing_extensions import override
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, is_on_loop
 from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.step import agent_in
+from countermand.agents.calls.task import agent_in
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.malformed_calls import MalformedCalls
 from countermand.agents.models.names import reports_finish_reason

@@ -34,7 +34,7 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.agents.calls.step import agent_in
+from countermand.agents.calls.task import agent_in
 from countermand.agents.conversation.state import TurnTicket
 from countermand.agents.conversation.turns import message_id_of
 from countermand.agents.graphs.model_calls import answer_in, model_in

@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.positions import Position
 from countermand.agents.calls.recorder import Recorder, ToolCall, for_recording, results_of
-from countermand.agents.calls.step import running_tool
+from countermand.agents.calls.tool_code import running_tool
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.model.values import load

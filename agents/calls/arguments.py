@@ -1,0 +1,109 @@
+"""What a call is made with: the arguments that its saga records, and the state of the graph that its tool reads."""
+
+import inspect
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from dataclasses import fields, is_dataclass, replace
+from typing import Any, cast, get_args
+
+from langgraph.prebuilt import InjectedState, ToolRuntime
+from pydantic import BaseModel, RootModel
+from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.calls.approvals import (
+    Edit,
+)
+from countermand.saga.audit.entries import digest
+from countermand.saga.model.errors import (
+    PolicyRefused,
+)
+from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.calls import parse_arguments, stored_arguments
+from countermand.tools.langchain.saga_tool import Invocation, code_of, parse
+
+_CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
+"""The fields of an agent's state that differ when LangGraph runs a task again."""
+
+
+def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> JsonObject:
+    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
+    tool = invocation.tool.declaration
+    given = invocation.chosen
+    # LangChain validates arguments only against a pydantic model, not against a JSON schema.
+    has_json_schema = issubclass(tool.args, RootModel)
+    if invocation.tool.definition.on_worker or has_json_schema:
+        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given), dry_run=dry_run)
+    else:
+        known = tool.args.model_fields
+        args = tool.args.model_construct(
+            **{name: given[name] for name in known if name in given and given[name] is not known[name].default}
+        )
+    recorded = stored_arguments(args)
+    if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
+        raise PolicyRefused("schema", why)
+    return recorded
+
+
+def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
+    """The arguments that differ from their defaults: a call is the same whether it passes a default or omits it."""
+    optional = {name: field for name, field in tool.args.model_fields.items() if not field.is_required()}
+    defaults = {
+        name: to_jsonable_python(field.default, fallback=str, bytes_mode="base64")
+        for name, field in optional.items()
+        if not field.default_factory
+    }
+    return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
+
+
+def state_read_by(invocation: Invocation) -> dict[str, str]:
+    """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
+    values: dict[str, object] = {}
+    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
+    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
+    for name, value in invocation.arguments.items():
+        annotated = get_args(parameters[name].annotation) if name in parameters else ()
+        for mark in (*annotated, *(schema[name].metadata if name in schema else ()), value):
+            state: Any = cast("Any", mark).state if isinstance(mark, ToolRuntime) else value
+            if isinstance(mark, InjectedState) and mark.field:
+                values[mark.field] = value
+            elif mark is InjectedState or isinstance(mark, InjectedState | ToolRuntime):
+                values |= cast("Any", state) if isinstance(state, Mapping) else getattr(state, "__dict__", {})
+    digests: dict[str, str] = {}
+    for name in values.keys() - _CHANGES_IN_A_REPEAT:
+        with suppress(TypeError, ValueError, RuntimeError):  # It is no data, but a connection or the like.
+            digests[str(name)] = digest(json.dumps(_as_data(values[name]), sort_keys=True))[-8:]
+    return digests
+
+
+def _as_data(value: Any) -> object:  # noqa: ANN401 - whatever a state holds
+    """A value as JSON that is the same in every process, although the order within a set is not."""
+    if isinstance(value, Iterator):
+        raise TypeError("reading it would use it up")
+    if is_dataclass(value) and not isinstance(value, type):
+        value = {each.name: getattr(value, each.name) for each in fields(value)}
+    if isinstance(value, BaseModel | Mapping):
+        return {str(key): _as_data(each) for key, each in dict(cast("Any", value)).items()}
+    if isinstance(value, AbstractSet):
+        return sorted(map(str, cast("AbstractSet[object]", value)))
+    if isinstance(value, list | tuple):
+        return [_as_data(each) for each in cast("Sequence[object]", value)]
+    return to_jsonable_python(value, bytes_mode="base64")
+
+
+def edited(invocation: Invocation, edit: Edit) -> Invocation:
+    """The call with a reviewer's arguments in place of the model's. Raises ``PolicyRefused``."""
+    tool = invocation.tool
+    action = edit.edited_action
+    if action.name != tool.name:
+        raise PolicyRefused("approval", f"the reviewer wants {action.name} to be called instead, with {action.args}")
+    injected = {name: value for name, value in invocation.arguments.items() if name not in invocation.chosen}
+    try:
+        return replace(invocation, arguments=parse(tool.wrapped, {**action.args, **injected}, invocation.call_id))
+    except ValueError as error:
+        raise PolicyRefused("approval", f"the reviewer's arguments are invalid: {as_one_line(error)}") from error

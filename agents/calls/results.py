@@ -1,0 +1,109 @@
+"""Gives a saga's reply the form in which the caller would have got it from the tool itself.
+
+Plain code calls a tool as a function, and gets its value or its exception. A model's call has an id, and gets something
+that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
+``content_and_artifact`` returns a pair in both cases.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import cast
+
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import ToolException
+
+from countermand.agents.calls.langgraph_internals import interrupts
+from countermand.agents.calls.tool_code import Attempt
+from countermand.saga.model.errors import (
+    ToolError,
+    ToolRefused,
+)
+from countermand.saga.model.locks import ALREADY_DONE
+from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.pending import Queued
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.values import load
+from countermand.saga.model.wording import without_detail
+from countermand.tools.langchain.results import ExternalResult, as_plain
+from countermand.tools.langchain.saga_tool import Invocation, message_in, text_of
+
+
+def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> object:
+    """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
+    definition = invocation.tool.definition
+    call_id = invocation.call_id
+    if dry_run and not definition.script_tools:
+        return _simulated(invocation, recorded)
+    if definition.tool.outbox:
+        return _as_content(invocation, recorded if call_id else Queued())
+    if definition.script_tools or (definition.on_worker and call_id):
+        return recorded
+    result = definition.results.restore(load(definition.tool.result, recorded))
+    if (message := message_in(result)) and call_id:
+        # A model that was asked again has given the call another id.
+        message.tool_call_id = call_id
+    if _returns_pair(invocation) and isinstance(result, list | tuple):
+        return tuple(cast("Sequence[object]", result))
+    # A probe may return the content alone.
+    return _as_content(invocation, result)
+
+
+def refusal(invocation: Invocation, attempt: Attempt, error: str, *, warning: str) -> object:
+    """Report a refusal: to plain code as the tool raised or returned it, and to a model as an error message.
+
+    Args:
+        invocation: The call.
+        attempt: What the tool's code did, if it ran.
+        error: The refusal in the saga's words.
+        warning: Is added for a model.
+    """
+    call_id = invocation.call_id
+    if call_id is None and attempt.refused:
+        return attempt.refused[0]
+    if call_id is None or interrupts(attempt.raised):
+        raise attempt.raised or ToolRefused(error)
+    if attempt.refused and (message := message_in(attempt.refused[0])):
+        message.content = masked_refusal(message.text) + warning
+        message.status = "error"
+        return attempt.refused[0]
+    text = masked_refusal(without_detail(_text_of_refusal(invocation, attempt, error))) + warning
+    return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
+
+
+def with_repeat_note(invocation: Invocation, result: object) -> object:
+    """Tell a model that a result is that of an earlier call, as with ``once_per``."""
+    text = text_of(result) + ALREADY_DONE
+    if message := message_in(result):
+        message.content = text
+        return result
+    if _returns_pair(invocation):
+        return text, cast("Sequence[object]", result)[1]
+    return text
+
+
+def _text_of_refusal(invocation: Invocation, attempt: Attempt, error: str) -> str:
+    handler = invocation.tool.handle_tool_error
+    if isinstance(attempt.raised, ToolException) and not isinstance(handler, bool | None):
+        return text_of(handler(attempt.raised)) if callable(handler) else handler
+    if isinstance(attempt.meaning, ToolRefused):
+        return str(attempt.meaning)
+    return text_of(attempt.refused[0]) if attempt.refused else error
+
+
+def _simulated(invocation: Invocation, recorded: JsonObject) -> object:
+    """The result of a dry run's call. Plain code gets the tool's own type, if that accepts made-up values."""
+    if _returns_pair(invocation):
+        return recorded, None
+    if not invocation.call_id:
+        definition = invocation.tool.definition
+        with suppress(ToolError, ValueError):
+            return definition.results.restore(load(definition.tool.result, recorded))
+    return as_plain(ExternalResult.model_validate(recorded))
+
+
+def _returns_pair(invocation: Invocation) -> bool:
+    return invocation.tool.response_format == "content_and_artifact"
+
+
+def _as_content(invocation: Invocation, content: object) -> object:
+    return (content, None) if _returns_pair(invocation) else content

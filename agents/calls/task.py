@@ -1,0 +1,69 @@
+"""The task within which a call is made, as the code around the call knows it."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from uuid import UUID
+
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.types import Interrupt
+
+from countermand.agents.calls.positions import Position
+from countermand.agents.calls.remote import fast_digest
+from countermand.agents.calls.siblings import Place
+from countermand.agents.calls.transaction import Transaction
+
+
+@dataclass
+class Task:
+    """One execution of a graph's task, or the code of a block.
+
+    Attributes:
+        resumable_id: LangGraph's id of the task; None if it can't be interrupted.
+        only_call: The tool for whose single call the task exists.
+        outer: The execution within which it runs, if any.
+        has_failed: Whether it has failed or timed out, or a runnable around it has.
+        pause: The interrupts of a call within it that waits for a yes or no; empty if another task has the question.
+        finished: The identities of its calls that have a result.
+        on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
+        places: The places of its running calls among those of their message, by the LangChain runs of their tools.
+    """
+
+    position: Position = ()
+    resumable_id: str | None = None
+    only_call: str | None = None
+    messages: Sequence[object] = ()
+    outer: "Task | None" = None
+    has_failed: bool = False
+    pause: tuple[Interrupt, ...] | None = None
+    finished: set[str] = field(default_factory=set[str])
+    on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
+    places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
+
+    @property
+    def is_left_over(self) -> bool:
+        """Whether it belongs to code that has failed. LangGraph lets the ``@task``s of such code run on."""
+        return self.has_failed or (self.outer is not None and self.outer.is_left_over)
+
+    def lineage(self) -> list["Task"]:
+        """This execution, and those around it."""
+        return [self, *(self.outer.lineage() if self.outer else ())]
+
+    def calls_of(self, tool: str) -> int:
+        """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
+        last = self.messages[-1] if self.messages else None
+        return sum(call["name"] == tool for call in last.tool_calls) if isinstance(last, AIMessage) else 0
+
+    def job(self) -> str:
+        """The digest of the instructions that its graph was given; empty if it has no messages."""
+        said = [message.text for message in self.messages if isinstance(message, HumanMessage)]
+        return fast_digest(said)[-8:] if said else ""
+
+    def show_messages(self, transaction: Transaction) -> None:
+        """Let the transaction's policy know what the task has read."""
+        transaction.reads.scan(self.messages, of_user=len(self.position) <= 1, tainted=transaction.earlier.tainted)
+
+
+def agent_in(metadata: Mapping[str, object]) -> str | None:
+    """The name that ``create_agent`` has given to the agent of a run."""
+    return re.sub(r"[^A-Za-z0-9._-]", "-", str(metadata.get("lc_agent_name") or ""))[:64] or None

@@ -1,0 +1,132 @@
+"""Runs a tool's own code for the attempts of its step, and keeps what that code returned or raised.
+
+A saga knows only whether a call is done, refused or unknown, and its result as JSON. The caller expects more: the very
+object that the function has returned, or its own exception. If the code has run in this process, those are still here.
+"""
+
+import inspect
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+
+from pydantic import BaseModel
+
+from countermand.agents.calls.caller import Job
+from countermand.agents.calls.langgraph_internals import Answers, interrupts
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.model.errors import (
+    NotCalled,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
+from countermand.saga.model.pending import Failed
+from countermand.saga.model.toolset import bound
+from countermand.saga.model.types import Effect, StepContext
+from countermand.saga.model.wording import as_one_line
+from countermand.tools.langchain.call_context import CallContext
+from countermand.tools.langchain.declaring import record_result
+from countermand.tools.langchain.results import ExternalResult
+from countermand.tools.langchain.saga_tool import Invocation, is_async
+
+running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_tool", default=None)
+"""The declared tool whose code is running. Work that it starts in the background may outlive its transaction."""
+
+
+@dataclass
+class Attempt:
+    """What the tool's code did in its last attempt in this process. All is empty if none has run here.
+
+    Attributes:
+        returned: The value that it has returned; a list, because that value may be None.
+        refused: The value that it has returned to say that it refuses, in the same form.
+        raised: The exception that it has raised.
+        meaning: What that exception means for the step.
+    """
+
+    returned: list[object] = field(default_factory=list[object])
+    refused: list[object] = field(default_factory=list[object])
+    raised: BaseException | None = None
+    meaning: ToolError | None = None
+
+
+class ToolCode:
+    """The code of one call.
+
+    Attributes:
+        context: The caller's context, which the call's undo gets too.
+        answers: The answers that the code has got from its own ``interrupt()``.
+        last: Its last attempt.
+    """
+
+    def __init__(self, transaction: Transaction, invocation: Invocation) -> None:
+        self.context = CallContext.capture(invocation.config)
+        self.answers = Answers()
+        self.last = Attempt()
+        self._transaction = transaction
+        self._tool = invocation.tool.declaration
+        self._definition = invocation.tool.definition
+
+    def job(self, invocation: Invocation, step: StepContext) -> Job[BaseModel]:
+        """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
+
+        def run() -> BaseModel:
+            with self._attempting():
+                return self._record(invocation, invocation.run(step))
+
+        async def arun() -> BaseModel:
+            with self._attempting():
+                return self._record(invocation, await invocation.arun(step))
+
+        return Job(run, arun if is_async(invocation.tool.wrapped) else None)
+
+    @contextmanager
+    def _attempting(self) -> Generator[None]:
+        """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
+        self.last = Attempt()
+        # A sync tool runs in its caller's thread, which may be in an ``except`` block.
+        already_handled = sys.exception()
+        try:
+            with bound(running_tool, (self._transaction, self._tool.name)), self.answers.for_attempt():
+                yield
+        except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
+            raise self._meaning_of(error, already_handled) from None
+
+    def _meaning_of(self, error: Exception, already_handled: BaseException | None) -> ToolError:
+        last = self.last
+        declared = self._definition.declared
+        if last.returned:
+            # It returned ``Pending``, an error, or a result that does not fit its annotation.
+            last.returned = []
+            return error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error))
+        last.raised = error
+        if interrupts(error):
+            if declared.interrupts_first or self._tool.effect is Effect.READ:
+                return NotCalled("it interrupted the run before its effect")
+            last.raised = ToolDeclarationError(
+                "it called interrupt(), and would run again from its start: if it has no effect before that, "
+                "declare interrupts_first=True"
+            )
+            # Even if a probe finds the effect, nobody has answered the question.
+            self._transaction.fail(last.raised)
+        last.meaning = declared.tool_error(last.raised, self._definition.results, already_handled)
+        return last.meaning
+
+    def _record(self, invocation: Invocation, result: object) -> BaseModel:
+        if inspect.iscoroutine(result):
+            # Its effect would come after its step has ended, or never.
+            result.close()
+            raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
+        self.last.returned = [result]
+        definition = self._definition
+        try:
+            recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
+        except ToolRefused:
+            self.last.refused = [] if isinstance(result, Failed) else [result]
+            raise
+        if definition.declared.record is None:
+            self.context.hold(result if isinstance(recorded, ExternalResult) else recorded)
+        return recorded
