@@ -35,7 +35,7 @@ OF_BEHAVIOUR = frozenset(
 )
 """The settings that control how sagas behave. Others may name a server, a database or a person."""
 
-_OF_CODE = frozenset({"graph", "tools", "drain_seconds", "record_runs"})
+_OF_CODE = frozenset({"graph", "tools", "build_id", "drain_seconds", "record_runs"})
 _OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
 
 _LAST_PORT = 65535
@@ -218,6 +218,10 @@ class Settings(BaseSettings):
     )
     namespace: str = Field(default="production-transactions", description="Temporal namespace.")
     task_queue: str = Field(default="agent-saga-queue", description="Task queue of sagas, sessions and tools.")
+    build_id: str = Field(
+        default="",
+        description="Names this version of your code, for workers and your own server. The image sets it.",
+    )
     max_activity_retries: int = Field(default=3, ge=1, le=100, description="Attempts of one tool call.")
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."

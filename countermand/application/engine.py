@@ -24,7 +24,7 @@ from typing_extensions import override
 from countermand.agents.calls.engine import Engine, ToolActivities
 from countermand.agents.calls.transaction import logger
 from countermand.agents.turn.served import queue_of_runs
-from countermand.runtime.deployment import deployment_of
+from countermand.runtime.deployment import deployment_of, stand_by
 from countermand.saga.execution.evidence import read_environment
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.history.runs import quoted
@@ -52,6 +52,7 @@ class Role:
     Attributes:
         is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
         queues: None for a process that only runs graphs, and leaves their sagas to the workers of its task queue.
+        build_id: Overrides that of the settings.
         metrics: The address at which an application serves its metrics. A worker has a ``runtime`` instead.
         shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
@@ -103,7 +104,9 @@ class ApplicationEngine(Engine):
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
-        self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
+        # A process that only runs graphs is no part of a build: the sagas of any build must reach it.
+        build_id = (role.build_id or settings.build_id) if role.queues else None
+        self.deployment = deployment_of(task_queue, build_id) if build_id else None
         runtime = runtime_with_metrics(role.metrics) if role.metrics else role.runtime
         serve = partial(
             serving, settings, queues=role.queues, runtime=runtime, patience=role.patience, drains=role.is_worker
@@ -114,7 +117,7 @@ class ApplicationEngine(Engine):
             task_queue,
             activities=[activities.recorded],
             interceptors=interceptors,
-            build_id=role.build_id,
+            build_id=build_id,
         )
         self.limits_models = settings.model_rate is not None
         self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
@@ -239,9 +242,17 @@ class ApplicationEngine(Engine):
                 self._start_graphs(client)
                 self._client.set_result(client)
                 try:
-                    await asyncio.Event().wait()
+                    await self._stand_by(client)
                 finally:
                     await self._stop_graphs()
+
+    async def _stand_by(self, client: Client) -> None:
+        """Wait until cancelled. Meanwhile, activate this process's build if no other one takes new sagas."""
+        if self.deployment is None or self._role.queues == "swarms":
+            await asyncio.Event().wait()
+        else:
+            build_id = self.deployment.version.build_id
+            await stand_by(client, self.task_queue, build_id, is_application=not self._role.is_worker)
 
     def _start_graphs(self, client: Client) -> None:
         """Start a worker for each served graph that has none."""

@@ -175,7 +175,7 @@ for _place, _help in (
     ),
     (
         "cluster:upgrade",
-        """Move to a new version of the workers: check what it could not undo, then activate it.
+        """Move to a new version of the workers: check it, activate it, and drain the old one.
 
         Example: countermand upgrade check
         """,

@@ -2,11 +2,31 @@
 
 import asyncio
 import dataclasses
+import logging
+import uuid
+from collections import Counter
+from contextlib import suppress
+from datetime import timedelta
 
-from temporalio.api.enums.v1 import RoutingConfigUpdateState
-from temporalio.api.workflowservice.v1 import DescribeWorkerDeploymentRequest, SetWorkerDeploymentCurrentVersionRequest
-from temporalio.client import Client
-from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
+from pydantic import Field
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.deployment.v1 import WorkerDeploymentInfo
+from temporalio.api.enums.v1 import (
+    RoutingConfigUpdateState,
+    TaskQueueType,
+    VersionDrainageStatus,
+    WorkerVersioningMode,
+)
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflow.v1 import VersioningOverride, WorkflowExecutionOptions
+from temporalio.api.workflowservice.v1 import (
+    DescribeTaskQueueRequest,
+    DescribeWorkerDeploymentRequest,
+    SetWorkerDeploymentCurrentVersionRequest,
+    UpdateWorkflowExecutionOptionsRequest,
+)
+from temporalio.client import Client, WorkflowFailureError
+from temporalio.common import PinnedVersioningOverride, Priority, VersioningBehavior, WorkerDeploymentVersion
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import (
     UnsandboxedWorkflowRunner,
@@ -18,14 +38,30 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
+from countermand.saga.history.requests import StoredData, bounded_gather, if_found
+from countermand.saga.history.runs import quoted
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Frozen
 
-_LONG_LIVED = frozenset({"ChatSession", "SessionTurn", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow"})
-"""Workflows that outlive a build, and so move to the current one with their next task."""
+_LONG_LIVED = frozenset(
+    {"ApplicationSaga", "ChatSession", "SessionTurn", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow"}
+)
+"""Workflows that outlive a build, and so move to the current one with their next task.
 
+An ``ApplicationSaga`` may pause for days, while its application's servers are replaced. It gets its tools as data and
+leaves its calls to the process that drives it, so any build can run it.
+"""
+
+ANSWER_WITHIN = timedelta(seconds=10)
+"""A build has no worker if none takes an urgent task within this time."""
 
 _POLL_INTERVAL = 0.1
-"""Seconds."""
+"""Seconds between two looks at something that takes moments."""
+
+_WATCH_INTERVAL = 2.0
+"""Seconds between two looks at something that may take days."""
+
+_logger = logging.getLogger("countermand")
 
 
 class _LongLivedUpgrade(UnsandboxedWorkflowRunner):
@@ -49,11 +85,15 @@ class NotActivated(CountermandError):
 def deployment_of(task_queue: str, build_id: str) -> WorkerDeploymentConfig:
     """Return the deployment config for a task queue's workers, which pins each saga to the build that started it."""
     return WorkerDeploymentConfig(
-        # The server reserves the dot.
-        version=WorkerDeploymentVersion(task_queue.replace(".", "-"), build_id),
+        version=WorkerDeploymentVersion(_deployment_name(task_queue), build_id),
         use_worker_versioning=True,
         default_versioning_behavior=VersioningBehavior.PINNED,
     )
+
+
+def _deployment_name(task_queue: str) -> str:
+    # The server reserves the dot.
+    return task_queue.replace(".", "-")
 
 
 def upgrading_runner(runner: WorkflowRunner | None) -> WorkflowRunner:
@@ -63,32 +103,214 @@ def upgrading_runner(runner: WorkflowRunner | None) -> WorkflowRunner:
     return _LongLivedUpgrade()
 
 
-async def activate(client: Client, task_queue: str, build_id: str) -> None:
-    """Start new sagas on a build from now on. Its workers must be running.
+# The current build, on which new sagas start.
+
+
+async def current_build(client: Client, task_queue: str) -> str:
+    """The build on which new sagas start; empty if they go to workers without a build id."""
+    return _current_in(await _describe(client, task_queue))
+
+
+async def activate(client: Client, task_queue: str, build_id: str, *, wait: timedelta = timedelta()) -> None:
+    """Start new sagas on a build from now on. Its workers must be running, or connect within ``wait``.
 
     Raises:
         NotActivated: The build's workers are not running, or do not serve all task queues.
     """
-    version = deployment_of(task_queue, build_id).version
-    request = SetWorkerDeploymentCurrentVersionRequest(
-        namespace=client.namespace, deployment_name=version.deployment_name, build_id=version.build_id
-    )
-    try:
-        await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
-    except RPCError as error:
-        if error.status in {RPCStatusCode.NOT_FOUND, RPCStatusCode.FAILED_PRECONDITION}:
-            raise NotActivated(
-                f"build {build_id!r} does not serve {task_queue} yet ({error.message}): start "
-                f"'countermand worker --build-id {build_id}' first"
-            ) from error
-        raise
-    while not await _is_routed(client, version.deployment_name):  # noqa: ASYNC110 - the server sends no event
+    request = _activation(client, task_queue, build_id)
+    now = asyncio.get_running_loop().time
+    deadline = now() + wait.total_seconds()
+    while True:
+        try:
+            await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
+            break
+        except RPCError as error:
+            if error.status not in {RPCStatusCode.NOT_FOUND, RPCStatusCode.FAILED_PRECONDITION}:
+                raise
+            if now() >= deadline:
+                raise NotActivated(
+                    f"build {build_id!r} does not serve {task_queue} yet ({error.message}): start "
+                    f"'countermand worker --build-id {build_id}' first"
+                ) from error
+        await asyncio.sleep(_WATCH_INTERVAL)
+    while not await _is_routed(client, task_queue):  # noqa: ASYNC110 - the server sends no event
         await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def _is_routed(client: Client, deployment: str) -> bool:
+async def stand_by(client: Client, task_queue: str, build_id: str, *, is_application: bool) -> None:
+    """Activate this process's build whenever no worker takes new sagas, as at the first start. Runs until cancelled.
+
+    A dedicated worker of a build that was replaced never does: it only finishes its sagas, and an outage of the newer
+    workers must not undo their release. An application does, since it starts sagas itself.
+    """
+    while True:
+        pause = _WATCH_INTERVAL
+        # Temporal is down, or another process has activated a build meanwhile. The next round decides again.
+        with suppress(RPCError):
+            deployment = await _describe(client, task_queue)
+            own = _summary_of(deployment, build_id)
+            if own is None:
+                # Temporal has not seen this process's workers yet.
+                pause = _POLL_INTERVAL
+            elif _current_in(deployment) != build_id and (is_application or not own.HasField("first_activation_time")):
+                await _activate_if_unserved(client, task_queue, build_id, deployment)
+        await asyncio.sleep(pause)
+
+
+async def _activate_if_unserved(
+    client: Client, task_queue: str, build_id: str, deployment: WorkerDeploymentInfo
+) -> None:
+    current = _current_in(deployment)
+    may_be_served = bool(current) or await _lists_unversioned_worker(client, task_queue)
+    if may_be_served and await _has_worker(client, task_queue):
+        return
+    if await current_build(client, task_queue) != current:
+        return
+    request = _activation(client, task_queue, build_id)
+    # A queue that only the current build has served has no worker either way.
+    request.ignore_missing_task_queues = True
+    await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
+    if current:
+        _logger.warning("build %s has no worker, so new sagas on %s now run on build %s", current, task_queue, build_id)
+
+
+def _activation(client: Client, task_queue: str, build_id: str) -> SetWorkerDeploymentCurrentVersionRequest:
+    return SetWorkerDeploymentCurrentVersionRequest(
+        namespace=client.namespace, deployment_name=_deployment_name(task_queue), build_id=build_id
+    )
+
+
+async def _is_routed(client: Client, task_queue: str) -> bool:
     """Whether all task queues know the deployment's current build; before that, sagas may start on the previous one."""
-    request = DescribeWorkerDeploymentRequest(namespace=client.namespace, deployment_name=deployment)
-    described = await client.workflow_service.describe_worker_deployment(request, retry=True)
-    state = described.worker_deployment_info.routing_config_update_state
+    state = (await _describe(client, task_queue)).routing_config_update_state
     return state != RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_IN_PROGRESS
+
+
+# Earlier builds, which finish their sagas.
+
+
+class Builds(Frozen):
+    """The builds of a task queue.
+
+    Attributes:
+        current: The build on which new sagas start.
+        is_current_served: Whether that build has a worker.
+        abandoned: By earlier build that has no worker, the number of workflows that wait for one.
+    """
+
+    current: str
+    is_current_served: bool = True
+    abandoned: dict[str, int] = Field(default_factory=dict[str, int])
+
+
+async def read_builds(client: Client, task_queue: str) -> Builds | None:
+    """Find out which builds lack a worker, which takes ``ANSWER_WITHIN`` if one does. None if no build is current."""
+    current = await current_build(client, task_queue)
+    if not current:
+        return None
+    is_served, abandoned = await asyncio.gather(
+        _has_worker(client, task_queue), _abandoned_workflows(client, task_queue, current)
+    )
+    return Builds(current=current, is_current_served=is_served, abandoned=Counter(abandoned.values()))
+
+
+async def adopt(client: Client, task_queue: str) -> list[str]:
+    """Move the workflows of earlier builds that have no worker to the current build, and return their ids."""
+    abandoned = sorted(await _abandoned_workflows(client, task_queue, await current_build(client, task_queue)))
+
+    async def move(workflow_id: str) -> None:
+        request = UpdateWorkflowExecutionOptionsRequest(
+            namespace=client.namespace,
+            workflow_execution=WorkflowExecution(workflow_id=workflow_id),
+            # Not pinned to the current build: its residuals would inherit that, and keep the build from draining.
+            workflow_execution_options=WorkflowExecutionOptions(
+                versioning_override=VersioningOverride(auto_upgrade=True)
+            ),
+        )
+        request.update_mask.paths.append("versioning_override")
+        await if_found(client.workflow_service.update_workflow_execution_options(request, retry=True))
+
+    await bounded_gather(move, abandoned)
+    return abandoned
+
+
+async def wait_until_drained(client: Client, task_queue: str, build_id: str) -> None:
+    """Wait while a build that was replaced still has sagas, also through outages of Temporal."""
+    while True:
+        with suppress(RPCError):
+            own = _summary_of(await _describe(client, task_queue), build_id)
+            if own is None or own.drainage_info.status != VersionDrainageStatus.VERSION_DRAINAGE_STATUS_DRAINING:
+                return
+        await asyncio.sleep(_WATCH_INTERVAL)
+
+
+async def _abandoned_workflows(client: Client, task_queue: str, current: str) -> dict[str, str]:
+    """By id, the build of each running workflow that is pinned to an earlier build without a worker."""
+    deployment = await _describe(client, task_queue)
+    pinned: dict[str, str] = {}
+    for summary in deployment.version_summaries:
+        build_id = summary.deployment_version.build_id
+        if build_id != current:
+            query = (
+                f"TemporalWorkerDeploymentVersion = {quoted(f'{deployment.name}:{build_id}')} "
+                "AND TemporalWorkflowVersioningBehavior = 'Pinned' AND ExecutionStatus = 'Running'"
+            )
+            pinned |= {run.id: build_id async for run in client.list_workflows(query)}
+    builds = sorted(set(pinned.values()))
+    answers = await asyncio.gather(*(_has_worker(client, task_queue, build_id) for build_id in builds))
+    is_served = dict(zip(builds, answers, strict=True))
+    return {workflow_id: build_id for workflow_id, build_id in pinned.items() if not is_served[build_id]}
+
+
+# What Temporal knows about builds and their workers.
+
+
+async def _describe(client: Client, task_queue: str) -> WorkerDeploymentInfo:
+    """The deployment of a task queue; an empty one if no worker of the queue has had a build id."""
+    request = DescribeWorkerDeploymentRequest(namespace=client.namespace, deployment_name=_deployment_name(task_queue))
+    described = await if_found(client.workflow_service.describe_worker_deployment(request, retry=True))
+    return described.worker_deployment_info if described else WorkerDeploymentInfo()
+
+
+def _current_in(deployment: WorkerDeploymentInfo) -> str:
+    return deployment.routing_config.current_deployment_version.build_id
+
+
+def _summary_of(
+    deployment: WorkerDeploymentInfo, build_id: str
+) -> WorkerDeploymentInfo.WorkerDeploymentVersionSummary | None:
+    return next((one for one in deployment.version_summaries if one.deployment_version.build_id == build_id), None)
+
+
+async def _has_worker(client: Client, task_queue: str, build_id: str | None = None) -> bool:
+    """Whether a worker of a build takes tasks; by default, of the current build.
+
+    Temporal still lists a worker for minutes after it has stopped, so this sends a task that does nothing instead.
+    """
+    pinned = PinnedVersioningOverride(deployment_of(task_queue, build_id).version) if build_id else None
+    try:
+        await client.execute_workflow(
+            StoredData.run,
+            None,
+            id=f"countermand/anyone/{uuid.uuid4().hex}",
+            task_queue=task_queue,
+            execution_timeout=ANSWER_WITHIN,
+            versioning_override=pinned,
+            # Ahead of the backlog of busy workers.
+            priority=Priority(priority_key=1),
+        )
+    except WorkflowFailureError:
+        return False
+    return True
+
+
+async def _lists_unversioned_worker(client: Client, task_queue: str) -> bool:
+    """Whether a worker without a build id has served a task queue in the last minutes."""
+    request = DescribeTaskQueueRequest(
+        namespace=client.namespace,
+        task_queue=TaskQueue(name=task_queue),
+        task_queue_type=TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW,
+    )
+    described = await client.workflow_service.describe_task_queue(request, retry=True)
+    modes = {poller.deployment_options.worker_versioning_mode for poller in described.pollers}
+    return bool(modes - {WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED})

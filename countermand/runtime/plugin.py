@@ -206,6 +206,7 @@ class CountermandPlugin(SimplePlugin):
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
+            config["unsandboxed_workflow_runner"] = upgrading_runner(config.get("unsandboxed_workflow_runner"))
             for writer in self._audit_writers:
                 writer.build = deployment.version.build_id
         return config

@@ -4,8 +4,9 @@ import asyncio
 import getpass
 import os
 import secrets
-from contextlib import closing
-from datetime import UTC, datetime
+from contextlib import AbstractAsyncContextManager, closing
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 from cyclopts import App, Parameter
@@ -31,10 +32,9 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.payloads.encryption import EncryptionError, load_cipher
-from countermand.runtime import erasure
+from countermand.runtime import deployment, erasure
 from countermand.runtime.audit_log import open_audit_log, open_checkpoints, salts_location
 from countermand.runtime.client import connect
-from countermand.runtime.deployment import activate as activate_build
 from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
 from countermand.runtime.doctor.facts import collect
 from countermand.runtime.embedded import use_servers
@@ -44,6 +44,7 @@ from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer,
 from countermand.saga.audit.log import Salts
 from countermand.saga.audit.verify import RESTORES
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
@@ -160,12 +161,16 @@ async def check(*, json_output: Json = False) -> int:
     return NEEDS_ATTENTION if stranded else COMMITTED
 
 
+_BuildChoice = Annotated[str | None, Parameter(help="The workers' build id. Default: COUNTERMAND_BUILD_ID.")]
+
+
 @upgrade.command
 async def activate(
-    build_id: Annotated[str, Parameter(help="The build of running workers (worker --build-id).")],
+    build_id: _BuildChoice = None,
     application: ApplicationChoice = None,
     /,
     *,
+    wait: Annotated[float, Parameter(help="Seconds to wait for the build's workers to connect.")] = 0,
     force: Annotated[bool, Parameter(help="Activate it even if it strands sagas.")] = False,
     json_output: Json = False,
 ) -> int:
@@ -175,24 +180,96 @@ async def activate(
 
     Example: countermand upgrade activate 2026-03-01
     """
-    sagas = choose_application(name)[0] if (name := application or default_graph()) else None
-    settings = sagas.settings if sagas else Settings()
-    queue = (sagas or settings).task_queue
-    queues = [queue, queue_of_swarms(queue)] if sagas else _applications(settings)
-    async with temporal_client(settings, sagas.tools if sagas else None) as client:
-        stranded = [] if force else await stranded_steps(client, queues)
+    workers = _Workers.of(application)
+    build_id = workers.choose_build(build_id)
+    async with workers.connect() as client:
+        # Each pod runs this when it starts. A pod of the current build must start whatever the check would find.
+        if not force and await deployment.current_build(client, workers.task_queue) != build_id:
+            await workers.refuse_if_stranded(client)
+        await deployment.activate(client, workers.task_queue, build_id, wait=timedelta(seconds=wait))
+    if json_output:
+        print_json({"current": build_id, "task_queue": workers.task_queue})
+    else:
+        stdout().print(f"New sagas on {workers.task_queue} run on build {build_id}.")
+    return COMMITTED
+
+
+@upgrade.command
+async def drain(
+    build_id: _BuildChoice = None, application: ApplicationChoice = None, /, *, json_output: Json = False
+) -> int:
+    """Wait until the sagas of a build that was replaced have ended, so that its workers can be stopped.
+
+    For the current build, it returns at once: other workers of that build continue its sagas.
+
+    Example: countermand upgrade drain 2026-02-01
+    """
+    workers = _Workers.of(application)
+    build_id = workers.choose_build(build_id)
+    async with workers.connect() as client:
+        print_progress(f"Waiting for the sagas of build {build_id} …")
+        await deployment.wait_until_drained(client, workers.task_queue, build_id)
+        current = await deployment.current_build(client, workers.task_queue)
+    if json_output:
+        print_json({"build": build_id, "current": current, "task_queue": workers.task_queue})
+    elif build_id == current:
+        stdout().print(f"Build {build_id} is the current one: keep some of its workers.")
+    else:
+        stdout().print(f"No saga is left on build {build_id}: its workers can be stopped.")
+    return COMMITTED
+
+
+@upgrade.command
+async def adopt(application: ApplicationChoice = None, /, *, json_output: Json = False) -> int:
+    """Move the sagas of earlier builds that have no worker to the current build, which continues them.
+
+    Starting a worker of their own build is safer: see what 'upgrade check' finds.
+
+    Example: countermand upgrade adopt
+    """
+    workers = _Workers.of(application)
+    async with workers.connect() as client:
+        moved = await deployment.adopt(client, workers.task_queue)
+    if json_output:
+        print_json({"moved": [*moved], "task_queue": workers.task_queue})
+    else:
+        stdout().print(f"Moved {counted(len(moved), 'workflow')} on {workers.task_queue} to the current build.")
+    return COMMITTED
+
+
+@dataclass(frozen=True)
+class _Workers:
+    """The workers that a command is about. ``tools`` is None if they serve those of the settings."""
+
+    settings: Settings
+    task_queue: str
+    tools: Toolset | None = None
+
+    @classmethod
+    def of(cls, application: str | None) -> "_Workers":
+        if name := application or default_graph():
+            sagas = choose_application(name).sagas
+            return cls(sagas.settings, sagas.task_queue, sagas.tools)
+        settings = Settings()
+        return cls(settings, settings.task_queue)
+
+    def connect(self) -> AbstractAsyncContextManager[Client]:
+        return temporal_client(self.settings, self.tools)
+
+    def choose_build(self, given: str | None) -> str:
+        if build_id := given or self.settings.build_id:
+            return build_id
+        raise CommandError("no build is named: add its id, or set COUNTERMAND_BUILD_ID", USAGE)
+
+    async def refuse_if_stranded(self, client: Client) -> None:
+        own = [self.task_queue, queue_of_swarms(self.task_queue)]
+        stranded = await stranded_steps(client, _applications(self.settings) if self.tools is None else own)
         if stranded:
             raise CommandError(
                 f"this build can't undo {len(stranded)} steps, such as {_line(stranded[0])}: see 'countermand "
                 "upgrade check'",
                 NEEDS_ATTENTION,
             )
-        await activate_build(client, queue, build_id)
-    if json_output:
-        print_json({"current": build_id, "task_queue": queue})
-    else:
-        stdout().print(f"New sagas on {queue} run on build {build_id}.")
-    return COMMITTED
 
 
 def _applications(settings: Settings) -> list[str]:
@@ -278,7 +355,7 @@ async def _findings() -> tuple[Finding, ...]:
     # On embedded servers, each command serves the graph itself.
     served = sagas.describe(graph, name=name) if sagas and graph and not settings.embedded else None
     async with use_servers(settings, notify=print_progress) as endpoints:
-        return diagnose(await collect(settings, endpoints, served))
+        return diagnose(await collect(settings, endpoints, served, sagas.task_queue if sagas else None))
 
 
 # ``countermand admin forget``: erase a user's data.

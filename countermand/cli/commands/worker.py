@@ -40,7 +40,7 @@ async def worker(
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
     build_id: Annotated[
-        str | None, Parameter(help="Name of this version; its sagas stay on it (see 'countermand upgrade').")
+        str | None, Parameter(help="Name of this version; its sagas stay on it. Default: COUNTERMAND_BUILD_ID.")
     ] = None,
     metrics: Annotated[
         str | None, Parameter(help="Serve Prometheus metrics at this address, such as 127.0.0.1:9464.")

@@ -156,6 +156,20 @@ def _rollbacks(temporal: TemporalFacts) -> Finding:
     return _ok("rollbacks", "all have finished")
 
 
+def _builds(facts: Facts) -> Iterator[Finding]:
+    builds = facts.temporal.builds if isinstance(facts.temporal, TemporalFacts) else None
+    if builds is None:
+        return
+    if builds.is_current_served:
+        yield _ok("builds", f"new sagas run on build {builds.current}")
+    else:
+        observed = f"new sagas wait for build {builds.current}, which has no worker"
+        yield _error("builds", observed, "start one, or run 'countermand upgrade activate' for a build that has")
+    for build_id, count in builds.abandoned.items():
+        observed = f"build {build_id} has no worker for {counted(count, 'running workflow')}"
+        yield _error("builds", observed, "start one, or move them to the current build: 'countermand upgrade adopt'")
+
+
 def _redis(facts: Facts) -> Iterator[Finding]:
     redis = facts.redis
     if isinstance(redis, str):
@@ -237,6 +251,7 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _settings,
     _programs,
     _temporal,
+    _builds,
     _redis,
     _providers,
     _encryption,

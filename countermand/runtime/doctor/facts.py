@@ -25,6 +25,7 @@ from countermand.cache.connection import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
 from countermand.runtime.client import connect, load_profile
+from countermand.runtime.deployment import Builds, read_builds
 from countermand.runtime.embedded import Endpoints
 from countermand.runtime.embedded.programs import Program, last_used
 from countermand.runtime.worker import providers_of, queue_of_provider
@@ -130,6 +131,7 @@ class TemporalFacts(Frozen):
         janitor_key: The id of the key that encrypted the janitor's schedule; empty if none did.
         clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.
         unserved_queues: Task queues without a worker.
+        builds: The builds of the application's workers; None if they have no build id.
         stuck: Workflows that make no progress, each with the reason and the fix.
         backlog: What sagas have left unfinished.
         behind_records: Sagas that are open, although their records are closed.
@@ -146,6 +148,7 @@ class TemporalFacts(Frozen):
     janitor_key: str = ""
     clock_ahead: timedelta = timedelta()
     unserved_queues: tuple[str, ...] = ()
+    builds: Builds | None = None
     stuck: tuple[str, ...] = ()
     backlog: Backlog = Backlog()
     behind_records: tuple[str, ...] = ()
@@ -195,13 +198,18 @@ class Facts(Frozen):
 # Collects the facts: asks the servers, and looks at this machine.
 
 
-async def collect(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None = None) -> Facts:
-    """Gather the facts about the servers, this machine and, if given, a graph that workers should serve."""
+async def collect(
+    settings: Settings, endpoints: Endpoints, graph: ServedGraph | None = None, application_queue: str | None = None
+) -> Facts:
+    """Gather the facts about the servers and this machine.
+
+    If given, ``graph`` is one that workers should serve, and ``application_queue`` the task queue of its application.
+    """
     cipher = load_cipher(settings.state_folder)
     return Facts(
         embedded=endpoints.embedded,
         programs=_programs(settings) if endpoints.embedded else (),
-        temporal=await _temporal(settings, endpoints, graph),
+        temporal=await _temporal(settings, endpoints, graph, application_queue),
         redis=await _redis(endpoints.redis_url),
         state_folder=str(settings.state_folder),
         free_bytes=shutil.disk_usage(_existing(settings.state_folder)).free,
@@ -219,7 +227,9 @@ def _programs(settings: Settings) -> tuple[Program, ...]:
     return tuple(program for server in servers if (program := last_used(settings.state_folder, server)))
 
 
-async def _temporal(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None) -> TemporalFacts | str:
+async def _temporal(
+    settings: Settings, endpoints: Endpoints, graph: ServedGraph | None, application_queue: str | None
+) -> TemporalFacts | str:
     try:
         client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
     except TemporalUnreachable as error:
@@ -241,6 +251,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints, graph: ServedGraph
         janitor_key=await _janitor_key(client),
         clock_ahead=await clock_ahead(client),
         unserved_queues=await _unserved_queues(client, endpoints.task_queue, graph),
+        builds=await read_builds(client, application_queue or endpoints.task_queue),
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),

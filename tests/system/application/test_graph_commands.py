@@ -7,14 +7,20 @@ import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import httpx2
 import pytest
 from temporalio.client import Client
 
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say
+from countermand.agents.turn.served import ServedGraph
 from countermand.saga import SagaOptions
+from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.saga.recovery.janitor import Janitor
+from countermand.testing.servers import until
 from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for
 from tests.support.servers.redis_servers import free_port
@@ -146,6 +152,34 @@ async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_an
         assert (booked(tmp_path), (tmp_path / "flight.booked").read_text()) == (["flight"], str(worker.pid))
         assert "countermand_sagas_total" in (await http.get(f"http://{address}/metrics")).text
         await temporal_local.execute_workflow(Janitor.run, SagaOptions(), id=queue, task_queue=queue)
+
+
+async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
+    commands: Commands, temporal_local: Client, tmp_path: Path
+) -> None:
+    queue = f"queue-{uuid.uuid4().hex}"
+    variables = {"COUNTERMAND_TASK_QUEUE": queue, "COUNTERMAND_GRAPH": "app:agent", "COUNTERMAND_BUILD_ID": "v2"}
+    commands = replace(commands, environment=commands.environment | variables)
+
+    async def questions() -> list[str]:
+        pending = await pending_approvals(temporal_local)
+        return [request.id for request in pending if request.id.startswith(queue)]
+
+    async with started(commands, "worker", "--build-id", "v1") as (_, ready):
+        graph = ServedGraph(name="app.agent", lease=timedelta(seconds=10), task_queue=ready["serving"])
+        chat = Chat(client=temporal_local, task_queue=ready["serving"], session=queue, graph=graph)
+        await chat.say(Say(text="more"))
+        await until(questions)
+    async with started(commands, "worker"):
+        assert (await commands.run("upgrade", "activate", "--wait", "30")).code == 0
+
+        adopted = await commands.run("upgrade", "adopt", "--json")
+
+        assert json.loads(adopted.out)["moved"] == [f"{queue}/t1"]
+        (question,) = await questions()
+        await decide_approval(temporal_local, question, granted=True, by="ada", reason="taxi")
+        await temporal_local.get_workflow_handle(f"{queue}/t1").result()
+    assert booked(tmp_path) == ["taxi"]
 
 
 async def test_keys_come_from_the_env_file(commands: Commands, tmp_path: Path) -> None:

@@ -38,10 +38,12 @@ def resources() -> Iterator[Resource]:
 
 
 def commands(value: JsonValue) -> Iterator[list[str]]:
-    """The arguments of all containers."""
+    """The arguments of all containers and of their hooks."""
     if isinstance(value, dict):
         if "args" in value:
             yield TypeAdapter(list[str]).validate_python(value["args"])
+        if "command" in value:
+            yield TypeAdapter(list[str]).validate_python(value["command"])[1:]
         value = list(value.values())
     if isinstance(value, list):
         for part in value:
@@ -57,7 +59,7 @@ def test_the_manifests_follow_the_schemas(version: str) -> None:
 def test_the_containers_run_commands_that_exist() -> None:
     found = list(commands(list(resources())))
 
-    assert sorted(arguments[0] for arguments in found) == ["admin", "cache", "web", "worker"]
+    assert sorted(arguments[0] for arguments in found) == ["admin", "cache", "upgrade", "upgrade", "web", "worker"]
     for arguments in found:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
 

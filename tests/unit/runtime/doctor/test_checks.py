@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from countermand.runtime.deployment import Builds
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
 from countermand.saga.recovery.janitor import JanitorHealth
@@ -64,6 +65,8 @@ def test_a_good_installation_has_no_problem() -> None:
         (temporal(clock_ahead=timedelta(seconds=90)), "error", "90 s ahead of Temporal's", "NTP"),
         (temporal(clock_ahead=timedelta(seconds=-31)), "error", "31 s behind Temporal's", "NTP"),
         (temporal(stuck=("a/t1: it fails",)), "error", "without progress: 1 workflow, such as a/t1", "--status"),
+        (temporal(builds=Builds(current="2", is_current_served=False)), "error", "wait for build 2", "activate"),
+        (temporal(builds=Builds(current="2", abandoned={"1": 3})), "error", "1 has no worker for 3", "upgrade adopt"),
         ({"redis": "redis://r can't be used"}, "warning", "redis://r can't be used", "COUNTERMAND_REDIS_URL"),
         (redis(version="6.0.16"), "error", "server 6.0.16 at", "upgrade it to 6.2"),
         (redis(policy="noeviction"), "warning", "rejects writes when its memory is full", "allkeys-lru"),
