@@ -55,11 +55,19 @@ leaves its calls to the process that drives it, so any build can run it.
 ANSWER_WITHIN = timedelta(seconds=10)
 """A build has no worker if none takes an urgent task within this time."""
 
+_ROUTED_WITHIN = timedelta(seconds=5)
+
 _POLL_INTERVAL = 0.1
 """Seconds between two looks at something that takes moments."""
 
+_RETRY_INTERVAL = 0.5
+"""Seconds between two attempts to activate a build. Temporal limits the rate of changes to a deployment."""
+
 _WATCH_INTERVAL = 2.0
 """Seconds between two looks at something that may take days."""
+
+_REMIND_INTERVAL = 600.0
+"""Seconds between two warnings that only an operator can act on."""
 
 _logger = logging.getLogger("countermand")
 
@@ -132,9 +140,8 @@ async def activate(client: Client, task_queue: str, build_id: str, *, wait: time
                     f"build {build_id!r} does not serve {task_queue} yet ({error.message}): start "
                     f"'countermand worker --build-id {build_id}' first"
                 ) from error
-        await asyncio.sleep(_WATCH_INTERVAL)
-    while not await _is_routed(client, task_queue):  # noqa: ASYNC110 - the server sends no event
-        await asyncio.sleep(_POLL_INTERVAL)
+        await asyncio.sleep(_RETRY_INTERVAL)
+    await _wait_until_routed(client, task_queue)
 
 
 async def stand_by(client: Client, task_queue: str, build_id: str, *, is_application: bool) -> None:
@@ -145,15 +152,20 @@ async def stand_by(client: Client, task_queue: str, build_id: str, *, is_applica
     """
     while True:
         pause = _WATCH_INTERVAL
-        # Temporal is down, or another process has activated a build meanwhile. The next round decides again.
-        with suppress(RPCError):
+        try:
             deployment = await _describe(client, task_queue)
             own = _summary_of(deployment, build_id)
             if own is None:
                 # Temporal has not seen this process's workers yet.
-                pause = _POLL_INTERVAL
+                pause = _RETRY_INTERVAL
             elif _current_in(deployment) != build_id and (is_application or not own.HasField("first_activation_time")):
                 await _activate_if_unserved(client, task_queue, build_id, deployment)
+        except RPCError as error:
+            # Any other error passes, such as an outage, or a concurrent change of the deployment.
+            if error.status in {RPCStatusCode.PERMISSION_DENIED, RPCStatusCode.UNIMPLEMENTED}:
+                advice = "run 'countermand upgrade activate' as an operator, or unset COUNTERMAND_BUILD_ID"
+                _logger.warning("Temporal does not let build %s activate itself (%s): %s", build_id, error, advice)
+                pause = _REMIND_INTERVAL
         await asyncio.sleep(pause)
 
 
@@ -180,10 +192,14 @@ def _activation(client: Client, task_queue: str, build_id: str) -> SetWorkerDepl
     )
 
 
-async def _is_routed(client: Client, task_queue: str) -> bool:
-    """Whether all task queues know the deployment's current build; before that, sagas may start on the previous one."""
-    state = (await _describe(client, task_queue)).routing_config_update_state
-    return state != RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_IN_PROGRESS
+async def _wait_until_routed(client: Client, task_queue: str) -> None:
+    """Wait until all task queues know the current build; before that, sagas may start on the previous one."""
+    in_progress = RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_IN_PROGRESS
+    # Server 1.32 may report this state forever: https://github.com/temporalio/temporal/issues/11842
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_ROUTED_WITHIN.total_seconds()):
+            while (await _describe(client, task_queue)).routing_config_update_state == in_progress:  # noqa: ASYNC110 - the server sends no event
+                await asyncio.sleep(_POLL_INTERVAL)
 
 
 # Earlier builds, which finish their sagas.
@@ -253,7 +269,9 @@ async def _abandoned_workflows(client: Client, task_queue: str, current: str) ->
         if build_id != current:
             query = (
                 f"TemporalWorkerDeploymentVersion = {quoted(f'{deployment.name}:{build_id}')} "
-                "AND TemporalWorkflowVersioningBehavior = 'Pinned' AND ExecutionStatus = 'Running'"
+                "AND TemporalWorkflowVersioningBehavior = 'Pinned' AND ExecutionStatus = 'Running' "
+                # Another process may be asking for a worker at this moment.
+                "AND WorkflowType != 'StoredData'"
             )
             pinned |= {run.id: build_id async for run in client.list_workflows(query)}
     builds = sorted(set(pinned.values()))

@@ -154,6 +154,7 @@ async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_an
         await temporal_local.execute_workflow(Janitor.run, SagaOptions(), id=queue, task_queue=queue)
 
 
+@pytest.mark.full_only(like="test_the_workflows_of_a_build_without_workers_are_found_and_adopted")
 async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
     commands: Commands, temporal_local: Client, tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from countermand.runtime.deployment import (
     ANSWER_WITHIN,
     Builds,
     activate,
+    adopt,
     current_build,
     deployment_of,
     read_builds,
@@ -24,7 +25,11 @@ from countermand.runtime.deployment import (
 from countermand.runtime.worker import build_worker
 from countermand.settings import Settings
 from countermand.testing.servers import until
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
 from tests.support.own_graphs import GO, THREAD, Desk, chain, settings_for
+from tests.support.sagas.versioned_order import PayFirst
+from tests.system.runtime.test_upgrades import start, worker
 
 PATIENTLY = timedelta(seconds=30)
 
@@ -70,6 +75,26 @@ async def test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_
 
     assert report is not None
     assert (report.state, shop.desk.booked) == (SagaState.COMMITTED, ["flight", "hotel"])
+
+
+async def test_the_workflows_of_a_build_without_workers_are_found_and_adopted(
+    temporal_local: Client, world: WorldUnderTest
+) -> None:
+    queue = f"versioned-{uuid.uuid4().hex[:8]}"
+    async with providers_at(world.url):
+        async with worker(temporal_local, queue, "1", PayFirst):
+            await activate(temporal_local, queue, "1", wait=PATIENTLY)
+            (saga,) = await start(temporal_local, queue, 1)
+            await until(world.operations)
+        async with worker(temporal_local, queue, "2", PayFirst):
+            await activate(temporal_local, queue, "2", wait=PATIENTLY)
+            await saga.signal("resume")
+
+            builds, moved = await asyncio.gather(read_builds(temporal_local, queue), adopt(temporal_local, queue))
+
+            assert (builds, moved) == (Builds(current="2", abandoned={"1": 1}), [saga.id])
+            assert (await saga.result()).state is SagaState.COMMITTED
+    assert len(await world.active_effects()) == 2
 
 
 @pytest.mark.full_only(like="test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_paused_run")
