@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-live test-system system-programs unit coverage simulate programs crash shapes proofs histories bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs crash shapes proofs histories bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -96,8 +96,17 @@ test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, kille
 test-all: system-programs test test-integration test-system ## the tests of all tiers, also the slow ones that the gate leaves out
 	$(BIN)/python -m pytest -n 4 --dist loadgroup --timeout 600 -m full_only tests/integration tests/system
 
-test-compose: $(DEV) ## compose.yaml with a user's graph, through rollouts, outages and a restore (needs Docker)
+test-compose: $(DEV) ## compose.yaml with a user's graph, through releases, outages and a restore (needs Docker)
 	$(BIN)/python -m pytest -v --exitfirst --durations 0 --durations-min 1 --timeout 1200 tests/compose/scenarios.py
+
+KUBERNETES := $(CURDIR)/.venv/kubernetes
+
+$(KUBERNETES): | .venv/.created
+	"$(or $(CONDA),$(error this needs micromamba, mamba or conda))" create --quiet --yes --prefix "$@" \
+		--override-channels --channel conda-forge kubernetes-server kubernetes-client etcd
+
+test-kubernetes: $(DEV) $(KUBERNETES) ## apply deploy/kubernetes to a real API server from conda-forge
+	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python -m pytest -v --timeout 300 tests/kubernetes/api_server.py
 
 test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \

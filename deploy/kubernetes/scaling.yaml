@@ -1,4 +1,4 @@
-# Starts workers when tasks wait. Requires KEDA 2.17: kubectl apply -n countermand -f deploy/kubernetes/scaling.yaml
+# Starts workers when tasks wait. Requires KEDA 2.21: kubectl apply -n countermand -f deploy/kubernetes/scaling.yaml
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -20,6 +20,9 @@ spec:
         namespace: production-transactions
         # For Countermand(name="shop"). Packs use agent-saga-queue and agent-saga-queue-swarm.
         taskQueue: agent-saga-queue-app-shop
+        # The first queue's name, with dashes for dots, and the build id of your image: update it with each release.
+        workerDeploymentName: agent-saga-queue-app-shop
+        workerDeploymentBuildId: 0123456789ab
         queueTypes: workflow,activity
         targetQueueSize: "5"
     - type: temporal

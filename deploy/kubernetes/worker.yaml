@@ -5,6 +5,9 @@ metadata:
 spec:
   replicas: 2
   minReadySeconds: 10
+  # All new workers start first, so that new sagas have as many as before.
+  strategy:
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   selector:
     matchLabels: {app: worker}
   template:
@@ -13,8 +16,8 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464"}
     spec:
       automountServiceAccountToken: false
-      # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
-      terminationGracePeriodSeconds: 40
+      # How long a replaced build may take to finish its sagas. Raise it if they wait for people longer than a day.
+      terminationGracePeriodSeconds: 90000
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
@@ -36,6 +39,13 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          lifecycle:
+            # If this refuses the build, the pod never gets ready, and the old workers remain.
+            postStart:
+              exec: {command: [countermand, upgrade, activate, --wait, "120"]}
+            # A pod of the current build stops at once.
+            preStop:
+              exec: {command: [countermand, upgrade, drain]}
           # Neither probe checks Temporal: to restart all workers would not help if Temporal is down.
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
