@@ -29,6 +29,11 @@ WORKDIR /app
 RUN --mount=type=cache,target=/root/.cache/pip --mount=source=deploy,target=/deploy \
     python /deploy/requirements_of.py > /opt/application.txt \
     && pip install -r /opt/application.txt 'countermand[postgres,web]'
+# The build id is a digest of the application and of all packages, whose RECORD files list their digests.
+# ENV can't take a command's output, but every command reads .env. A variable of the container overrides it.
+RUN build_id=$(find . /opt/countermand/lib/*/site-packages/*.dist-info/RECORD -type f ! -name '*.pyc' -print0 \
+        | sort -z | xargs -0 sha256sum | sha256sum | cut -c -12) \
+    && echo "COUNTERMAND_BUILD_ID=$build_id" > .env
 ENV PYTHONUNBUFFERED=1 \
     COUNTERMAND_STATE_FOLDER=/var/lib/countermand
 USER 1000

@@ -16,3 +16,8 @@ history.transferProcessorUpdateAckInterval:
   - value: 1s
 history.visibilityProcessorUpdateAckInterval:
   - value: 1s
+# For a release: by default, Temporal looks only every three minutes whether the old build's sagas have ended.
+matching.wv.VersionDrainageStatusVisibilityGracePeriod:
+  - value: 10s
+matching.wv.VersionDrainageStatusRefreshInterval:
+  - value: 10s

@@ -6,9 +6,11 @@ The scenarios share one stack, and run in this order. Each is judged by the prov
 import asyncio
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,7 +22,11 @@ from tests.support.servers.redis_servers import free_port
 from tests.unit.deploy.test_compose import ROOT, metrics_of_the_dashboard
 
 UP = "docker compose up --build --wait"
+RELEASE = shlex.join([sys.executable, str(ROOT / "deploy" / "release.py")])
 OUTAGE_SECONDS = LEASE_SECONDS = 30
+DRAINAGE_SECONDS = 20
+LONGEST_TURN_SECONDS = 45
+"""It includes the restart of the page."""
 SWARM = 100
 GUIDE = (ROOT / "docs" / "guides" / "deploy.md").read_text("utf-8")
 
@@ -49,7 +55,8 @@ def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
 def test_the_image_has_the_applications_packages_and_none_of_its_secrets(stack: Stack) -> None:
     files = stack.shell("docker compose exec -T worker python -c 'import humanize, os; print(*os.listdir())'").split()
 
-    assert {"app.py", ".env", "countermand-deploy"} & {*files} == {"app.py"}
+    assert {"app.py", "countermand-deploy"} & {*files} == {"app.py"}
+    assert re.fullmatch(r"COUNTERMAND_BUILD_ID=[0-9a-f]{12}\n", stack.shell("docker compose exec -T worker cat .env"))
 
 
 async def test_an_order_and_a_rollback_through_the_page(stack: Stack) -> None:
@@ -66,27 +73,33 @@ async def has_receipts(stack: Stack, saga: str) -> bool:
     return [receipt["problems"] for receipt in (await stack.api(f"audit/{saga}"))["receipts"]] == [[]]
 
 
-async def test_a_new_image_under_a_swarm_rolls_no_order_back(stack: Stack) -> None:
-    source = stack.folder.parent / "app.py"
-    source.write_text(source.read_text().replace('RELEASE = "first"', 'RELEASE = "second"'))
-    stack.shell(from_the_guide("compose build").replace("&& docker compose up --wait", ""))
+async def test_a_release_under_a_swarm_rolls_no_order_back(stack: Stack) -> None:
+    stack.edit('RELEASE = "first"', 'RELEASE = "second"')
     cities = [f"Town{number:03}" for number in range(SWARM)]
     lines = "\n".join(json.dumps({"text": city}) for city in cities)
-    await stack.api("batches", {"name": "towns.jsonl", "content": lines})
-    await eventually(lambda: stack.calls("Town"))
+    old = stack.workers()
 
-    stack.shell("docker compose up --wait")
+    async def has_new_workers() -> bool:
+        return bool(stack.workers() - old)
+
+    releasing = asyncio.create_task(asyncio.to_thread(stack.shell, RELEASE))
+    await eventually(has_new_workers)
+    await stack.api("batches", {"name": "towns.jsonl", "content": lines})
+    await releasing
 
     async def has_ended() -> bool:
         running = [(await stack.api(f"sagas?state={state}"))["sagas"] for state in ("open", "compensating")]
         return len({call["city"] for call in await stack.calls("Town")}) == SWARM and not any(running)
 
     await eventually(has_ended)
+    rolled_back = [line["id"] for line in (await stack.api("sagas?state=compensated"))["sagas"] if "town" in line["id"]]
+    assert not rolled_back, stack.countermand(f"saga show {rolled_back[0]}")
     calls = await stack.calls("Town")
     assert [call for call in calls if call["cancelled"]] == []
     assert sorted((call["city"], call["item"]) for call in calls) == [(city, item) for city in cities for item in TRIP]
-    # Some orders were begun by the old image, and finished by the new one.
-    assert len({(call["city"], call["release"]) for call in calls}) > SWARM
+    # The batch has moved to the new build, but none of its orders has.
+    assert {call["release"] for call in calls} == {"first", "second"}
+    assert len({(call["city"], call["release"]) for call in calls}) == SWARM
     script = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9464/metrics').read().decode())"
     served = stack.shell(f'docker compose exec -T worker python -c "{script}"')
     assert [name for name in metrics_of_the_dashboard("temporal") if name not in served] == []
@@ -172,4 +185,82 @@ async def test_a_restored_backup_undoes_nothing_and_reports_nothing_false(stack:
     assert (await stack.outcome(await stack.order("Bonn")), await stack.booked("Bonn")) == ("committed", TRIP)
     assert (await stack.state(open_in_backup), await stack.booked("Kyiv")) == ("committed", TRIP)
     assert "declared a restore" in stack.countermand("audit verify")
+    stack.countermand("doctor")
+
+
+async def test_a_release_that_could_not_undo_earlier_orders_is_refused(stack: Stack) -> None:
+    old = stack.workers()
+    stack.edit('TOOL = "book"', 'TOOL = "reserve"')
+
+    assert "book: unknown tool" in stack.shell(RELEASE, codes=(1,))
+
+    assert stack.workers() == old
+    assert 'TOOL = "book"' in stack.shell("docker compose run --rm --no-deps -T --entrypoint cat worker app.py")
+    assert (await stack.outcome(await stack.order("Gent")), await stack.made_by("Gent")) == ("committed", {"second"})
+
+
+async def test_an_open_saga_ends_on_its_build_while_a_release_renames_its_node_and_its_tool(stack: Stack) -> None:
+    waiting = await stack.order_until_the_question("Askim")
+    old = stack.workers()
+    stack.edit('RELEASE = "second"', 'RELEASE = "third"')
+    stack.edit('PLANNER = "plan"', 'PLANNER = "decide"')
+    # Earlier orders can still be revoked.
+    stack.edit("book = undoable(", 'former_book = undoable(tool("book")(make_booking))\nbook = undoable(')
+
+    releasing = asyncio.create_task(asyncio.to_thread(stack.shell, RELEASE))
+    ordering = asyncio.create_task(order_throughout(stack, releasing))
+
+    async def is_draining() -> bool:
+        assert not releasing.done(), releasing.result()
+        return "upgrade drain" in await asyncio.to_thread(
+            stack.shell, f"for id in {' '.join(old)}; do docker top $id; done"
+        )
+
+    await eventually(is_draining)
+    # Temporal has had the time to find a build drained, but this one is not.
+    await asyncio.sleep(DRAINAGE_SECONDS)
+    assert old < stack.workers()
+    await stack.agree(waiting)
+    await releasing
+    cities = await ordering
+
+    assert (await stack.outcome(waiting), await stack.booked("Askim")) == ("committed", TRIP)
+    assert {(call["release"], call["tool"]) for call in await stack.calls("Askim")} == {("second", "book")}
+    builds = [await stack.made_by(city) for city in cities]
+    assert builds == sorted(builds, key=sorted)
+    assert {frozenset(build) for build in builds} == {frozenset({"second"}), frozenset({"third"})}
+    assert (len(stack.workers()), stack.workers() & old) == (2, set())
+    stack.countermand("doctor")
+    # The new build reads and undoes what the old one has done, and continues its conversations.
+    stack.countermand(f"saga revoke {waiting} --reason test", codes=(3,))
+    assert await stack.booked("Askim") == []
+    assert await stack.outcome(await stack.order("Gent")) == "committed"
+    assert await stack.made_by("Gent") == {"second", "third"}
+
+
+async def order_throughout(stack: Stack, releasing: asyncio.Task[str]) -> list[str]:
+    """Place one order after the other until a release has ended, and return their cities."""
+    cities: list[str] = []
+    while not releasing.done():
+        city = f"Port{len(cities):03}"
+        began = time.monotonic()
+        assert (await stack.outcome(await stack.order(city)), await stack.booked(city)) == ("committed", TRIP)
+        assert time.monotonic() - began < LONGEST_TURN_SECONDS
+        cities.append(city)
+        # Within the page's quota.
+        await asyncio.sleep(2)
+    return cities
+
+
+async def test_after_a_plain_up_new_orders_run_and_doctor_names_the_way_out_for_open_ones(stack: Stack) -> None:
+    waiting = await stack.order_until_the_question("Askeby")
+    stack.edit('RELEASE = "third"', 'RELEASE = "fourth"')
+
+    stack.shell(UP)
+
+    assert (await stack.outcome(await stack.order("Metz")), await stack.made_by("Metz")) == ("committed", {"fourth"})
+    assert "'countermand upgrade adopt'" in stack.countermand("doctor", codes=(1,))
+    assert waiting in json.loads(stack.countermand("upgrade adopt --json"))["moved"]
+    await stack.agree(waiting)
+    assert (await stack.outcome(waiting), await stack.booked("Askeby")) == ("committed", TRIP)
     stack.countermand("doctor")

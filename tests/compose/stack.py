@@ -1,9 +1,11 @@
 """An application under ``docker compose``, reached as its operator and its users reach it."""
 
 import asyncio
+import json
 import os
 import subprocess
 import time
+import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -51,17 +53,31 @@ class Stack:
         assert ran.returncode in codes, ran.stdout[-4000:]
         return ran.stdout
 
+    def edit(self, old: str, new: str) -> None:
+        """Change the application's code."""
+        source = self.folder.parent / "app.py"
+        code = source.read_text("utf-8")
+        assert old in code
+        source.write_text(code.replace(old, new), "utf-8")
+
+    def workers(self) -> set[str]:
+        """The ids of the workers' containers."""
+        return {*self.shell("docker compose ps --quiet worker").split()}
+
     def countermand(self, command: str, *, codes: tuple[int, ...] = (0,)) -> str:
         return self.shell(f"docker compose exec -T worker countermand {command}", codes=codes)
 
-    async def request(self, path: str, body: object = None) -> httpx2.Response:
+    async def request(self, path: str, body: object = None, key: str | None = None) -> httpx2.Response:
         token = (self.folder / "secrets" / "admin_token").read_text("utf-8").strip()
-        async with httpx2.AsyncClient(headers={"authorization": f"Bearer {token}"}, timeout=60) as http:
+        headers = {"authorization": f"Bearer {token}"}
+        if key:
+            headers["idempotency-key"] = key
+        async with httpx2.AsyncClient(headers=headers, timeout=60) as http:
             url = f"http://localhost:{self.web_port}/api/{path}"
             return await (http.get(url) if body is None else http.post(url, json=body))
 
-    async def api(self, path: str, body: object = None) -> Any:
-        return (await self.request(path, body)).raise_for_status().json()
+    async def api(self, path: str, body: object = None, key: str | None = None) -> Any:
+        return (await self.request(path, body, key)).raise_for_status().json()
 
     async def provider(self, action: str, **given: str) -> Any:
         async with httpx2.AsyncClient() as http:
@@ -74,9 +90,21 @@ class Stack:
     async def booked(self, city: str) -> list[str]:
         return sorted(booking["item"] for booking in await self.calls(city) if not booking["cancelled"])
 
+    async def made_by(self, city: str) -> set[str]:
+        """The releases that have made the calls for a city."""
+        return {booking["release"] for booking in await self.calls(city)}
+
     async def order(self, city: str) -> str:
-        """Ask for a trip, and return its saga's id."""
-        return (await self.api("say", {"session": city, "text": city}))["saga_id"]
+        """Ask for a trip, and return its saga's id. The request is repeated while the page restarts."""
+        key = uuid.uuid4().hex
+        sagas: list[str] = []
+
+        async def is_accepted() -> bool:
+            sagas.append((await self.api("say", {"session": city, "text": city}, key=key))["saga_id"])
+            return True
+
+        await eventually(is_accepted)
+        return sagas[0]
 
     async def order_until_the_hotel(self, city: str) -> str:
         """The provider books the hotel, and does not answer before ``release``."""
@@ -89,6 +117,20 @@ class Stack:
         await eventually(has_hotel)
         return saga
 
+    async def order_until_the_question(self, city: str) -> str:
+        """For a city that begins with "Ask", the graph asks a person before it books the car."""
+        saga = await self.order(city)
+        await eventually(lambda: self._question_of(saga))
+        return saga
+
+    async def agree(self, saga: str) -> None:
+        (question,) = await self._question_of(saga)
+        await self.api("approvals", {"id": question["id"], "digest": question["digest"], "granted": True})
+
+    async def _question_of(self, saga: str) -> list[dict[str, Any]]:
+        listed = json.loads(await asyncio.to_thread(self.countermand, "approvals list --json"))
+        return [question for question in listed if question["id"].startswith(f"{saga}:")]
+
     async def release(self, city: str) -> None:
         await self.provider("release", what=f"hotel {city}")
 
@@ -97,8 +139,11 @@ class Stack:
         return next((line["state"] for line in (await self.api(f"sagas?id={saga}"))["sagas"]), None)
 
     async def outcome(self, saga: str) -> str | None:
+        states: list[str | None] = []
+
         async def has_ended() -> bool:
-            return await self.state(saga) not in {None, "open", "compensating"}
+            states.append(await self.state(saga))
+            return states[-1] not in {None, "open", "compensating"}
 
         await eventually(has_ended)
-        return await self.state(saga)
+        return states[-1]

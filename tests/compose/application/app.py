@@ -5,6 +5,7 @@ import json
 import os
 import socket
 from datetime import timedelta
+from itertools import takewhile
 from typing import Any
 from urllib.request import urlopen
 
@@ -12,11 +13,14 @@ from langchain.tools import ToolException, tool
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.types import interrupt
 
 from countermand import Countermand, Guarantees, Monitoring, compensable
 from countermand.tools import ListedEffect
 
 RELEASE = "first"
+TOOL = "book"
+PLANNER = "plan"
 
 
 def provider(action: str, **given: str) -> Any:
@@ -32,29 +36,41 @@ async def list_effects() -> list[ListedEffect]:
     return [ListedEffect(key=key, kind="booking", id=key) for key in in_effect()]
 
 
-@compensable(
+undoable = compensable(
     undo=lambda key: provider("cancel", key=key),
     probe=lambda key: key if key in in_effect() else None,
     alternatives=[],
     guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
     monitoring=Monitoring(list_effects=list_effects),
 )
-@tool
-def book(item: str, city: str, idempotency_key: str) -> str:
+
+
+def make_booking(item: str, city: str, idempotency_key: str) -> str:
     """Book a flight, a hotel or a car."""
-    booked = provider("book", key=idempotency_key, item=item, city=city, release=RELEASE, host=socket.gethostname())
+    booked = provider(
+        "book", key=idempotency_key, item=item, city=city, release=RELEASE, tool=TOOL, host=socket.gethostname()
+    )
     if booked is None:
         raise ToolException(f"no {item} in {city}")
     return booked
 
 
+book = undoable(tool(TOOL)(make_booking))
+
+
 def plan(state: MessagesState) -> dict:
-    city, done = state["messages"][0].text, len(state["messages"]) // 2
+    messages = state["messages"]
+    city = messages[0].text
+    # Each message of the conversation orders the trip again.
+    since_the_user = takewhile(lambda message: message.type != "human", reversed(messages))
+    done = sum(message.type == "tool" for message in since_the_user)
     items = ["flight", "hotel", "car"][done : done + 1]
-    calls = [{"name": "book", "args": {"item": item, "city": city}, "id": item} for item in items]
+    if items == ["car"] and city.startswith("Ask"):
+        interrupt("A car too?")
+    calls = [{"name": TOOL, "args": {"item": item, "city": city}, "id": f"call-{len(messages)}"} for item in items]
     return {"messages": [AIMessage("" if calls else "That is all.", tool_calls=calls)]}
 
 
-builder = StateGraph(MessagesState).add_node(plan).add_node("tools", ToolNode([book]))
-builder.add_edge(START, "plan").add_conditional_edges("plan", tools_condition).add_edge("tools", "plan")
+builder = StateGraph(MessagesState).add_node(PLANNER, plan).add_node("tools", ToolNode([book]))
+builder.add_edge(START, PLANNER).add_conditional_edges(PLANNER, tools_condition).add_edge("tools", PLANNER)
 agent = Countermand(name="trips").wrap(builder.compile())
