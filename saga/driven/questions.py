@@ -156,5 +156,5 @@ def refusal_after_answer(request: CallRequest, state: CallState) -> str:
 
 
 def _is_same_call(call: Call, shown: Call) -> bool:
-    # Each request describes its tool anew, so the two tools are never equal.
+    # Each request describes its tool again, so the two tools are never equal.
     return replace(call, tool=shown.tool) == shown

@@ -288,7 +288,7 @@ class AuditWriter(Interceptor):
     """Provides the activity that appends to the audit log, and turns on auditing for the worker's sagas.
 
     Attributes:
-        build: The build id of this process's workers, if they have one. A saga runs on a single build.
+        build: The build id of this process's workers, if they have one.
     """
 
     def __init__(self, log: AuditLog) -> None:

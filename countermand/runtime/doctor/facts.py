@@ -27,6 +27,7 @@ from countermand.cache.connection import make_client
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
 from countermand.runtime.client import connect, load_profile
+from countermand.runtime.deployment import Builds, read_builds
 from countermand.runtime.embedded import Endpoints
 from countermand.runtime.embedded.programs import Program, last_used
 from countermand.runtime.key_rotation import KeyUse, read_key_use
@@ -138,6 +139,7 @@ class TemporalFacts(Frozen):
         janitor_key: The id of the key that encrypted the janitor's schedule; empty if none did.
         clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.
         unserved_queues: Task queues without a worker.
+        builds: The builds of the application's workers; None if they have no build id.
         stuck: Workflows that make no progress, each with the reason and the fix.
         backlog: What sagas have left unfinished.
         behind_records: Sagas that are open, although their records are closed.
@@ -156,6 +158,7 @@ class TemporalFacts(Frozen):
     janitor_key: str = ""
     clock_ahead: timedelta = timedelta()
     unserved_queues: tuple[str, ...] = ()
+    builds: Builds | None = None
     stuck: tuple[str, ...] = ()
     backlog: Backlog = Backlog()
     behind_records: tuple[str, ...] = ()
@@ -208,11 +211,19 @@ class Facts(Frozen):
 
 
 class Release(NamedTuple):
-    """The user's code on this machine: its tools, the task queues of its sagas, and the graph that workers serve."""
+    """The user's code on this machine.
+
+    Attributes:
+        tools: Its tools.
+        task_queues: The task queues of its sagas.
+        graph: The graph that workers should serve, if any.
+        application_queue: The task queue of that graph's application.
+    """
 
     tools: Toolset
     task_queues: Sequence[str]
     graph: ServedGraph | None = None
+    application_queue: str | None = None
 
 
 async def collect(settings: Settings, endpoints: Endpoints, release: Release) -> Facts:
@@ -261,6 +272,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) 
         janitor_key=await _janitor_key(client),
         clock_ahead=await clock_ahead(client),
         unserved_queues=await _unserved_queues(client, endpoints.task_queue, release.graph),
+        builds=await read_builds(client, release.application_queue or endpoints.task_queue),
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
