@@ -37,7 +37,7 @@ class GraphTools:
 
     def is_known(self, name: str) -> bool:
         """Whether a name is that of a tool. A structured response, or a tool of the client's, is none."""
-        return name in self._own or namesakes.count(name) > 0
+        return name in self._own or namesakes.count(namesakes.current_name(name)) > 0
 
     def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether the tool with a name is declared, or is one of Countermand's own."""
@@ -50,7 +50,7 @@ class GraphTools:
         if name in self._own and not in_subgraph:
             tool = self._own[name]
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
-        return namesakes.variants(name)
+        return namesakes.variants(namesakes.current_name(name))
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
@@ -59,4 +59,5 @@ class GraphTools:
             if not isinstance(tool, SagaTool):
                 return False
             return tool.definition.tool.effect is not Effect.READ or bool(tool.definition.script_tools)
-        return namesakes.may_have_effect(name)
+        # A checkpoint may have a call from before its tool was renamed.
+        return namesakes.may_have_effect(namesakes.current_name(name))

@@ -427,11 +427,15 @@ class CallMemo:
             # A hand-written tool node passes on no ids.
             if without_id := [entry for entry in made if not entry.call_ids]:
                 min(without_id, key=lambda entry: entry.args != fingerprint_of(args)).add_id(call_id)
-            else:
-                entry = self._add(position, tool, args, by_model=True)
-                entry.add_id(call_id)
-                entry.refuse(refusal)
-                entry.excused = excused
+                return
+            # It may have asked for an approval before the run was paused. A retry must not claim that entry.
+            asked = (entry for entry in self.entries if entry.tool == tool and not entry.done)
+            entry = next((entry for entry in asked if call_id in entry.call_ids), None)
+            entry = entry or self._add(position, tool, args, by_model=True)
+            entry.claim(position)
+            entry.add_id(call_id)
+            entry.refuse(refusal)
+            entry.excused = excused
 
     def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
         """Record the refusal of a call that failed code has left running. It counts if its result is used later."""

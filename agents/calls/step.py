@@ -47,12 +47,14 @@ from countermand.saga.model.errors import (
     ToolRefused,
 )
 from countermand.saga.model.locks import lock_names
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.ownership import checked_ids, returned_kinds
+from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import Definition, Invocation
 
 _LONGEST_BLOCK = timedelta(hours=1)
@@ -320,6 +322,7 @@ class StepCall:
         served_by = await self._served_by()
         checked = self._with_id_checks(args, served_by) if self._by_model else self._tool
         may_repeat_what_remains = any(tool.name in transaction.remains.tools for tool in self._tools)
+        policy = transaction.options.policy or Policy()
         details = CallDetails(
             identity=self._entry.identity,
             tool=describe(checked, definition.results.schema() if transaction.options.dry_run else None),
@@ -334,6 +337,8 @@ class StepCall:
             script_tools=script_tools_of(definition),
             shares_task=bool(last and self._invocation.call_id and self._task.only_call is None),
             waited_for_locks=stalled,
+            policy=Policy() if policy == transaction.remote.start.policy else policy,
+            new_names=namesakes.new_names(),
         )
         return CallRequest(
             id=uuid.uuid4().hex,

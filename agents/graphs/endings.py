@@ -30,6 +30,7 @@ from countermand.agents.calls.unfinished import Agent, Stop
 from countermand.agents.models.answers import why_incomplete
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
+from countermand.tools.langchain import namesakes
 
 
 @dataclass
@@ -262,7 +263,7 @@ class Endings:
     def _refuse(self, call: ToolCall, graph: GraphRun, step: int, why: str) -> None:
         self._memo.add_blocked(
             (*graph.parent, Level(graph.name, step, "blocked")),
-            call["name"],
+            namesakes.current_name(call["name"]),
             self._arguments(call, graph),
             call_id=call["id"] or "",
             refusal=masked(f"{call['name']}: {why}"),

@@ -33,7 +33,7 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
         )
     for call in memo.entries:
         is_needed = call.shared and not call.superseded and (call.done or call.question is not None)
-        if is_needed and not tools.is_known(namesakes.current_name(call.tool)):
+        if is_needed and not tools.is_known(call.tool):
             raise IncompatibleRelease(
                 f"the run depends on the tool {call.tool!r}, which this process has not declared, so it was not "
                 f"resumed: declare it when the process starts, or give its successor formerly={call.tool!r}"

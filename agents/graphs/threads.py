@@ -62,6 +62,7 @@ from countermand.saga.recovery.residuals import awaits_decision
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.requests import next_attempt
+from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import error_in
 
 STAMP = "countermand"
@@ -499,7 +500,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         if await rest.progress() is not None:
             return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
         transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
-        transaction.carried = ended.carried
+        transaction.carried = ended.carried.renamed(namesakes.new_names())
         transaction.memo.load(progress, finishes=stamp.saga)
         transaction.continue_for(progress.principal)
         return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})

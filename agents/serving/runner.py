@@ -44,6 +44,7 @@ from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.values import well_formed
+from countermand.tools.langchain import namesakes
 
 
 class GraphRunner:
@@ -205,7 +206,11 @@ class _Run:
     def _begin(self) -> Transaction:
         """The transaction of this run, which belongs to the turn's saga."""
         wrapping = self._runner.wrapping
-        options = replace(wrapping.options, policy=self._turn.graph.policy, dry_run=self._turn.dry_run)
+        # An earlier release than this worker's may have begun the turn.
+        policy = self._turn.graph.policy.renamed(namesakes.new_names())
+        if wrapping.options.policy and not self._turn.graph.replaces_policy:
+            policy = policy.extended(wrapping.options.policy)
+        options = replace(wrapping.options, policy=policy, dry_run=self._turn.dry_run)
         if self._given.has_committed:
             # A check that has let the saga commit must not be repeated.
             options = replace(options, check=None)

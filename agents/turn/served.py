@@ -19,6 +19,7 @@ class ServedGraph(Frozen):
         task_queue: The task queue of its application. None for the graph of a pack, which every worker has.
         run_queue: Where its runs are made, if not on the task queue that is named after the graph.
         policy: The limits and approvals for all its calls.
+        replaces_policy: Whether that policy was given in place of the graph's own.
         rollback: What undoes the calls of a turn.
         keep_open: How long uncommitted effects wait for the next message. By default they end with their turn.
         tools: Those of its tools that the workers have to serve.
@@ -30,6 +31,7 @@ class ServedGraph(Frozen):
     task_queue: str | None = Field(default=None, exclude_if=not_)
     run_queue: str | None = Field(default=None, exclude_if=not_)
     policy: Policy = Field(default_factory=Policy)
+    replaces_policy: bool = Field(default=False, exclude_if=not_)
     rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     keep_open: timedelta | None = Field(default=None, exclude_if=not_)
     tools: tuple[str, ...] = ()

@@ -349,7 +349,9 @@ class Countermand:
         from countermand.tools.builtin.toolset import BUILTIN
 
         served = describe_graph(graph, checked_id("name", name), self._lease, {*BUILTIN, *self.tools})
-        return served.model_copy(update={"task_queue": self.task_queue, "policy": policy or served.policy})
+        if policy is not None:
+            served = served.model_copy(update={"policy": policy, "replaces_policy": True})
+        return served.model_copy(update={"task_queue": self.task_queue})
 
     def chat(
         self,

@@ -211,6 +211,8 @@ class CallDetails(Frozen):
         script_tools: If the call is a plan script, the tools that it may call.
         shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
         waited_for_locks: How much of its ``lock_timeout`` the call has used in its process.
+        policy: The client's, unless the saga is known to have the same. A later release may have further rules.
+        new_names: The names of the client's renamed tools, by their former names.
     """
 
     identity: str
@@ -225,6 +227,8 @@ class CallDetails(Frozen):
     script_tools: tuple[DescribedTool, ...] = ()
     shares_task: bool = False
     waited_for_locks: timedelta = timedelta()
+    policy: Policy = Policy()
+    new_names: dict[str, str] = Field(default={})
 
 
 class CallRequest(WithDecisions):

@@ -392,6 +392,8 @@ class ApplicationSaga:
         """Return a call's result: an earlier one, a script's, a simulated one, or that of a new step."""
         details = request.details
         self._learn(details.seen)
+        if details.new_names or details.policy.ruled_tools:
+            self._guard.follow_release(details.policy, details.new_names)
         if state.step is not None and state.step.orphaned:
             # The step's client was lost while the step ran. Its retries now run in this client's process.
             state.step.adopt(queue=details.queue, request=request.id)

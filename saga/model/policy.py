@@ -1,9 +1,10 @@
 """``Policy``: what a saga may do, as a value. It travels in start inputs, so a saga keeps the one it began with."""
 
+from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
 from operator import not_
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import Field, StringConstraints
 
@@ -16,6 +17,8 @@ _DIGITS = {
     **dict.fromkeys(("bhd", "iqd", "jod", "kwd", "lyd", "omr", "tnd"), 3),
 }
 """Digits of the minor unit, by ISO 4217; all other currencies have two."""
+
+RuleT = TypeVar("RuleT")
 
 ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
 """When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
@@ -138,3 +141,41 @@ class Policy(Frozen):
         """The tools that a rule names. A misspelled name would leave its tool without the rule."""
         groups = (self.limits.tools, *self.limits.agents.values(), self.approvals, *self.all_or_none)
         return {tool for group in groups for tool in group}
+
+    def renamed(self, new_names: Mapping[str, str]) -> Self:
+        """Return the same rules for tools that were renamed. ``new_names`` has their names by their former ones."""
+
+        def names(tools: tuple[str, ...]) -> tuple[str, ...]:
+            return tuple(new_names.get(tool, tool) for tool in tools)
+
+        def rules(by_tool: Mapping[str, RuleT]) -> dict[str, RuleT]:
+            return {new_names.get(tool, tool): rule for tool, rule in by_tool.items()}
+
+        by_agent = {agent: rules(limits) for agent, limits in self.limits.agents.items()}
+        changes = {
+            "tools": None if self.tools is None else names(self.tools),
+            "limits": self.limits.model_copy(update={"tools": rules(self.limits.tools), "agents": by_agent}),
+            "approvals": rules(self.approvals),
+            "all_or_none": tuple(map(names, self.all_or_none)),
+        }
+        return self.model_copy(update=changes)
+
+    def extended(self, later: "Policy") -> Self:
+        """Add a later policy's rules for the tools that have none of that kind. No rule of this policy changes.
+
+        Say a release adds the tool ``refund``, and an approval for it. A saga that began before must ask, too.
+        """
+        by_agent = {agent: dict(limits) for agent, limits in self.limits.agents.items()}
+        for agent, limits in later.limits.agents.items():
+            for tool, limit in limits.items():
+                if not self.limits.agents_of(tool):
+                    by_agent.setdefault(agent, {})[tool] = limit
+        by_tool = later.limits.tools | self.limits.tools
+        grouped = {tool for group in self.all_or_none for tool in group}
+        new_groups = [group for group in later.all_or_none if grouped.isdisjoint(group)]
+        changes = {
+            "limits": self.limits.model_copy(update={"tools": by_tool, "agents": by_agent}),
+            "approvals": later.approvals | self.approvals,
+            "all_or_none": (*self.all_or_none, *new_groups),
+        }
+        return self.model_copy(update=changes)

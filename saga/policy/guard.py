@@ -94,6 +94,16 @@ class Guard:
         guard.simulated = [*(self.simulated or ())]
         return guard
 
+    def follow_release(self, policy: Policy, new_names: Mapping[str, str]) -> None:
+        """Keep the saga's rules in force for a later release of its tools.
+
+        Args:
+            policy: That release's. It has the rules for the tools that it has added.
+            new_names: The names of the tools that it has renamed, by their former names.
+        """
+        self.policy = self.policy.renamed(new_names).extended(policy)
+        self.spending.follow_release(self.policy.limits, new_names)
+
     def check_policy(self) -> None:
         """Raise ``SagaFailed`` if the policy has a rule for an unknown tool."""
         if unknown := self.policy.ruled_tools - self._tools.keys():

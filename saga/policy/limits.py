@@ -1,6 +1,6 @@
 """Limits on calls and on money, where several tools may serve one purchase."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from pydantic import Field
 
@@ -25,6 +25,10 @@ class Expense(Money):
     tool: str
     purchase: str
     key: str = ""
+
+    def renamed(self, new_names: Mapping[str, str]) -> "Expense":
+        """Return it with its tool's current name."""
+        return self.model_copy(update={"tool": new_names.get(self.tool, self.tool)})
 
 
 def purchase_of(tool: AnyTool, args: JsonObject) -> str:
@@ -61,6 +65,11 @@ class Carried(Frozen):
         """The tool of each call."""
         return [tool for tool, _ in self.calls]
 
+    def renamed(self, new_names: Mapping[str, str]) -> "Carried":
+        """Return it with the current names of its tools."""
+        calls = tuple((new_names.get(tool, tool), purchase) for tool, purchase in self.calls)
+        return Carried(calls=calls, spent=tuple(expense.renamed(new_names) for expense in self.spent))
+
 
 class Spending:
     """The calls of one saga, as limits count them: from their registration until they are refused or undone.
@@ -73,14 +82,25 @@ class Spending:
     def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
         self._limits, self.earlier, self.carried = limits, earlier, Carried()
         self._expenses: dict[Step, Expense | None] = {}
+        self._tool_names: dict[Step, str] = {}
 
     def add(self, call: Call, step: Step) -> None:
         """Count a call."""
         self._expenses[step] = _expense(call, call.price, step.call.step_key) if call.price else None
+        self._tool_names[step] = step.tool.name
+
+    def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
+        """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
+        self._limits = limits
+        self.carried = self.carried.renamed(new_names)
+        for step, name in self._tool_names.items():
+            self._tool_names[step] = new_names.get(name, name)
+            if expense := self._expenses[step]:
+                self._expenses[step] = expense.renamed(new_names)
 
     def steps(self, tool: str, agent: str | None = None) -> list[Step]:
         """Return a tool's steps that count against limits: those of all callers, or of one agent."""
-        of_tool = [step for step in self._expenses if step.tool.name == tool and _counts(step)]
+        of_tool = [step for step, name in self._tool_names.items() if name == tool and _counts(step)]
         return [step for step in of_tool if agent in {None, step.call.agent}]
 
     def expenses(self, steps: Iterable[Step] | None = None) -> list[Expense]:
@@ -90,7 +110,7 @@ class Spending:
 
     def to_carry(self) -> Carried:
         """The calls and expenses that count, for a saga that finishes this one's run."""
-        calls = ((step.tool.name, purchase_of(step.tool, step.args)) for step in self._expenses if _counts(step))
+        calls = ((name, purchase_of(step.tool, step.args)) for step, name in self._tool_names.items() if _counts(step))
         return Carried(calls=tuple(calls), spent=tuple(self.expenses()))
 
     def needs_price(self, call: Call) -> bool:

@@ -54,6 +54,13 @@ def current_name(name: str) -> str:
     return successors[0] if len(successors) == 1 and name not in _names else name
 
 
+def new_names() -> dict[str, str]:
+    """The names of all renamed tools, by their former names."""
+    with _lock:
+        former_names = [*_successors]
+    return {former: current for former in former_names if (current := current_name(former)) != former}
+
+
 def count(name: str) -> int:
     """How often a tool was declared with this name so far."""
     return _names[name].declarations if name in _names else 0

@@ -1,0 +1,176 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""A release renames or adds a tool while a run waits. The run keeps its rules, and commits only with all its calls."""
+
+import asyncio
+import uuid
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langchain_core.tools import BaseTool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from countermand import Countermand, Limit, Limits, Policy, SagaRolledBack, SagaState, compensable
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing import until
+from countermand.tools.langchain import namesakes
+from tests.support.own_graphs import GO, THREAD, Desk, asks, says
+
+APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
+
+
+@dataclass
+class Shop:
+    """An application in two releases. The second has renamed its payment tool from ``old`` to ``new``."""
+
+    sagas: Countermand
+    old: str = field(default_factory=lambda: f"pay_{uuid.uuid4().hex[:8]}")
+    new: str = field(default_factory=lambda: f"charge_{uuid.uuid4().hex[:8]}")
+    paid: list[str] = field(default_factory=list[str])
+    desk: Desk = field(default_factory=Desk)
+    saver: InMemorySaver = field(default_factory=InMemorySaver)
+
+    def payment_tool(self, name: str, formerly: tuple[str, ...] = ()) -> BaseTool:
+        def pay(what: str) -> str:
+            """Pay for something."""
+            self.paid.append(what)
+            return what
+
+        pay.__name__ = name
+        tool: Any = compensable(undo=lambda result: self.paid.remove(result), formerly=formerly)(pay)  # noqa: PLW0108 - named "result"
+        return tool
+
+    def first_release(self, policy: Policy, *answers: AIMessage) -> Any:
+        agent = create_agent(says(*answers), [self.desk.book, self.payment_tool(self.old)], checkpointer=self.saver)
+        return self.sagas.wrap(agent, policy=policy)
+
+    def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True) -> Any:
+        # A new process would not know the old tool.
+        del namesakes._names[self.old]  # pyright: ignore[reportPrivateUsage]
+        tool = self.payment_tool(self.new, formerly=(self.old,) if is_renamed else ())
+        agent = create_agent(says(*answers, "Done."), [self.desk.book, tool], checkpointer=self.saver)
+        return self.sagas.wrap(agent, policy=policy)
+
+
+@pytest.fixture
+def shop(sagas: Countermand) -> Shop:
+    return Shop(sagas)
+
+
+def asking_for(*tools: str) -> Policy:
+    return Policy(approvals=dict.fromkeys(tools, "always"))
+
+
+def wait_for_payment(shop: Shop) -> None:
+    answers = (asks("book", what="flight"), asks(shop.old, what="fare"))
+    assert "__interrupt__" in shop.first_release(asking_for(shop.old), *answers).invoke(GO, THREAD)
+
+
+def test_a_call_under_the_former_name_counts_as_refused(shop: Shop) -> None:
+    wait_for_payment(shop)
+
+    with pytest.raises(SagaRolledBack):
+        shop.second_release(asking_for(shop.new)).invoke(APPROVE, THREAD)
+
+    assert (shop.desk.booked, shop.paid) == ([], [])
+
+
+def test_a_model_may_make_that_call_again_under_the_new_name(shop: Shop) -> None:
+    wait_for_payment(shop)
+    agent = shop.second_release(asking_for(shop.new), asks(shop.new, what="fare"))
+
+    assert "__interrupt__" in agent.invoke(APPROVE, THREAD)
+    agent.invoke(APPROVE, THREAD)
+
+    assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
+
+
+@pytest.mark.parametrize("is_renamed", [True, False])
+def test_a_tool_that_the_saga_has_not_known_needs_its_approval(shop: Shop, is_renamed: bool) -> None:
+    shop.first_release(asking_for("book", shop.old), asks("book", what="flight")).invoke(GO, THREAD)
+    # A renamed tool keeps the saga's rule. Any other gets that of its release.
+    policy = asking_for("book") if is_renamed else asking_for("book", shop.new)
+    agent = shop.second_release(policy, asks(shop.new, what="fare"), is_renamed=is_renamed)
+
+    assert "__interrupt__" in agent.invoke(APPROVE, THREAD)
+    assert (shop.desk.booked, shop.paid) == (["flight"], [])
+
+
+def test_the_calls_under_both_names_count_against_one_limit(shop: Shop) -> None:
+    def once(tool: str) -> Policy:
+        return Policy(approvals={"book": "always"}, limits=Limits(tools={tool: Limit(count=1)}))
+
+    shop.first_release(once(shop.old), asks(shop.old, what="fare"), asks("book", what="flight")).invoke(GO, THREAD)
+
+    with pytest.raises(SagaRolledBack, match="may be called 1 times"):
+        shop.second_release(once(shop.new), asks(shop.new, what="tip")).invoke(APPROVE, THREAD)
+
+    assert (shop.desk.booked, shop.paid) == ([], [])
+
+
+def test_a_call_under_the_former_name_belongs_to_its_group(shop: Shop) -> None:
+    def together(tool: str) -> Policy:
+        return Policy(approvals={"book": "always"}, all_or_none=((tool, "book"),))
+
+    shop.first_release(together(shop.old), asks(shop.old, what="fare"), asks("book", what="flight")).invoke(GO, THREAD)
+    shop.second_release(together(shop.new)).invoke(APPROVE, THREAD)
+
+    assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
+
+
+async def approvals_of(sagas: Countermand, saga_id: str, tool: str) -> list[str]:
+    report = await read_report(await sagas.client(), saga_id)
+    return [approval.id for approval in report.approvals if approval.tool == tool] if report else []
+
+
+async def approve(sagas: Countermand, saga_id: str, tool: str) -> None:
+    await until(partial(approvals_of, sagas, saga_id, tool))
+    (approval_id,) = await approvals_of(sagas, saga_id, tool)
+    await decide_approval(await sagas.client(), approval_id, granted=True, by="grace")
+
+
+@pytest.mark.parametrize("is_renamed", [True, False])
+async def test_a_turn_that_an_earlier_release_has_described_asks_for_the_new_tool(shop: Shop, is_renamed: bool) -> None:
+    # During a release, an old replica of the page may send a message to a new worker.
+    first = shop.first_release(asking_for(shop.old) if is_renamed else Policy())
+    described = shop.sagas.describe(first, name=shop.new)
+    second = shop.second_release(asking_for(shop.new), asks(shop.new, what="fare"), is_renamed=is_renamed)
+    shop.sagas.serve(second, name=shop.new)
+    chat = shop.sagas.chat(described)
+
+    turn, _ = await asyncio.gather(chat.asay("go"), approve(shop.sagas, f"{chat.session}/t1", shop.new))
+
+    assert (turn.ending, shop.paid) == ("committed", ["fare"])
+
+
+async def test_a_waiting_turn_commits_on_a_worker_of_the_next_release(shop: Shop) -> None:
+    settings = shop.sagas.settings
+    saga_id = f"{shop.new}/t1"
+    async with Countermand(name=shop.new, settings=settings) as shop.sagas:
+        first = shop.first_release(asking_for(shop.old), asks(shop.old, what="fare"))
+        served = shop.sagas.serve(first, name="shop")
+        client = await shop.sagas.client()
+        chat = Chat(client=client, task_queue=shop.sagas.task_queue, session=shop.new, model="", graph=served)
+        await chat.say(Say(text="go"))
+        await until(partial(approvals_of, shop.sagas, saga_id, shop.old))
+
+    async with Countermand(name=shop.new, settings=settings) as shop.sagas:
+        shop.sagas.serve(shop.second_release(asking_for(shop.new), asks(shop.new, what="fare")), name="shop")
+        await approve(shop.sagas, saga_id, shop.old)
+        await approve(shop.sagas, saga_id, shop.new)
+
+        async def has_committed() -> bool:
+            report = await read_report(await shop.sagas.client(), saga_id)
+            return report is not None and report.state is SagaState.COMMITTED
+
+        await until(has_committed)
+
+    assert shop.paid == ["fare"]
