@@ -44,8 +44,11 @@ class Shop:
             self.paid.append(what)
             return what
 
+        def refund(result: str) -> None:
+            self.paid.remove(result)
+
         pay.__name__ = name
-        tool: Any = compensable(undo=lambda result: self.paid.remove(result), formerly=formerly)(pay)  # noqa: PLW0108 - named "result"
+        tool: Any = compensable(undo=refund, formerly=formerly)(pay)
         return tool
 
     def first_release(self, policy: Policy, *answers: AIMessage) -> Any:
