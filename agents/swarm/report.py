@@ -16,8 +16,8 @@ from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
-from countermand.saga.history.requests import bounded_gather, if_found, read_start_input
-from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.history.requests import bounded_gather, if_found, quoted, read_start_input
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport, SagaState

@@ -26,8 +26,7 @@ from countermand.agents.calls.transaction import logger
 from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of, stand_by
 from countermand.saga.execution.evidence import read_environment
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
-from countermand.saga.history.runs import quoted
+from countermand.saga.history.requests import SEARCH_ATTRIBUTES, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset

@@ -38,8 +38,7 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.saga.history.requests import StoredData, bounded_gather, if_found
-from countermand.saga.history.runs import quoted
+from countermand.saga.history.requests import StoredData, bounded_gather, if_found, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
 

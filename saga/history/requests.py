@@ -130,9 +130,14 @@ def owner_in(attributes: TypedSearchAttributes) -> Principal | None:
     return Principal(tenant=tenant, user=attributes.get(SAGA_USER)) if tenant else None
 
 
+def quoted(value: str) -> str:
+    """A string literal for a visibility query, with quotes and backslashes escaped."""
+    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+
 def owner_query(owner: Principal) -> str:
-    """The visibility query for a user's workflows; without a user, for all of the tenant. Ids contain no quotes."""
-    return " AND ".join(f"{pair.key.name} = '{pair.value}'" for pair in _pairs(owner))
+    """The visibility query for a user's workflows; without a user, for all of the tenant."""
+    return " AND ".join(f"{pair.key.name} = {quoted(pair.value)}" for pair in _pairs(owner))
 
 
 def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:

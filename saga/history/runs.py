@@ -16,7 +16,7 @@ from temporalio.exceptions import ApplicationError, TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.requests import SAGA_STATE, if_found
+from countermand.saga.history.requests import SAGA_STATE, if_found, quoted
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
@@ -99,11 +99,6 @@ async def inherited_options(client: Client, saga_id: str, options: SagaOptions) 
         start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
         own = SagaOptions.model_validate(start[0].get("options", {}))
     return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
-
-
-def quoted(value: str) -> str:
-    """A string literal for a visibility query, with quotes and backslashes escaped."""
-    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
 class Payloads(NamedTuple):

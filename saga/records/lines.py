@@ -42,7 +42,7 @@ class SagaLine(Contents):
 class Filters(Frozen):
     """What sagas are chosen by, in a list and for a revocation. See ``Selection``."""
 
-    user: str | None = Field(default=None, min_length=1, max_length=256)
+    user: str | None = Field(default=None, min_length=1, max_length=256, pattern=r"^[^\x00]*$")
     thread: str | None = Field(default=None, min_length=1, max_length=2048)
     batch: str | None = Field(default=None, min_length=1, max_length=256)
     tool: str | None = Field(default=None, min_length=1, max_length=256)

@@ -27,9 +27,9 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import SAGA_STATE, if_found
+from countermand.saga.history.requests import SAGA_STATE, if_found, quoted
 from countermand.saga.history.restored import was_held, was_stopped
-from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, quoted, read_execution
+from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, read_execution
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, SagaState

@@ -18,9 +18,9 @@ from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
 from countermand.saga.execution.residuals import ResidualsReport
-from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.requests import SAGA_STATE, quoted
 from countermand.saga.history.restored import AFTER_BACKUP, was_held
-from countermand.saga.history.runs import all_steps, describe_workflow, predates_saga, quoted, read_closed, why_gone
+from countermand.saga.history.runs import all_steps, describe_workflow, predates_saga, read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of

@@ -13,8 +13,8 @@ from temporalio.client import Client
 from temporalio.client import WorkflowExecution as Listed
 
 from countermand.saga.execution.residuals import SLOW, SLOW_AFTER
-from countermand.saga.history.requests import bounded_gather
-from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.history.requests import bounded_gather, quoted
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep, failure_message
 from countermand.saga.model.errors import ToolError, ToolMissing
 from countermand.saga.model.ids import AUDIT, HELD, NOTIFY

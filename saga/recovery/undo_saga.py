@@ -18,6 +18,7 @@ from countermand.saga.execution.journal import slim
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.step import Step
+from countermand.saga.history.requests import quoted
 from countermand.saga.history.restored import was_held
 from countermand.saga.history.runs import (
     APPLICATION_WORKFLOWS,
@@ -26,7 +27,6 @@ from countermand.saga.history.runs import (
     describe_workflow,
     inherited_options,
     predates_saga,
-    quoted,
     read_closed,
     why_gone,
 )

@@ -12,7 +12,8 @@ from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand._files import reading_file
 from countermand.payloads.converter import decode_payloads
-from countermand.saga.history.runs import describe_workflow, quoted
+from countermand.saga.history.requests import quoted
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import workflow_ids_of
