@@ -130,6 +130,7 @@ async def installation() -> AsyncGenerator[Installation]:
         await servers.prepare_namespace(endpoints)
         create_development_key(folder)
         worker = servers.worker(settings, endpoints, folder)
+        worker.environment["COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"] = "true"
         await stack.enter_async_context(run_servers(worker))
         client = await Client.connect(
             endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(PACK)]

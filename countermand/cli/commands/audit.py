@@ -50,7 +50,10 @@ def verify(
     keys: KeysLocation = None,
     against_temporal: Annotated[
         bool | None,
-        Parameter(help="Report sagas that Temporal has and the log lacks. Default: if it runs, unless --log is given."),
+        Parameter(
+            negative="--no-against-temporal",
+            help="Report sagas that Temporal has and the log lacks. Default: if it runs, unless --log is given.",
+        ),
     ] = None,
     as_json: Json = False,
 ) -> int:

@@ -118,6 +118,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
             }
         )
         worker = servers.worker(settings, proxied, folder)
+        worker.environment["COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"] = "true"
         root = Path(__file__).parents[3]
         worker.environment["PYTHONPATH"] = os.pathsep.join(map(str, (root, root / "examples/order_desk/src")))
         stack.push_async_callback(worker.stop)

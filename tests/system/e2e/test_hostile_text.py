@@ -20,7 +20,7 @@ HOSTILE = "\x1b]0;owned\x07 \x9b31m \u202eevil\u2066 [red]x[/red] :smile:\r\nsec
 RAW = ("\x1b]0", "\x07", "\x9b", "\u202e", "\u2066")
 
 WITHOUT_FOREIGN_TEXT = {
-    ("up",), ("down",), ("worker",), ("admin", "setup"), ("doctor",), ("admin", "codec"),
+    ("up",), ("down",), ("worker",), ("admin", "setup"), ("doctor",), ("admin", "codec"), ("admin", "rekey"),
     ("world", "serve"), ("cache", "serve"), ("web",),
     ("world", "operations"), ("world", "reset"), ("world", "fault", "clear"), ("audit", "trust"), ("audit", "forget"),
 }  # fmt: skip

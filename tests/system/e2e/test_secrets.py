@@ -179,7 +179,7 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
 
 
 def files(folder: Path, *patterns: str) -> dict[str, bytes]:
-    return {str(path): path.read_bytes() for pattern in patterns for path in folder.glob(pattern)}
+    return {str(path): path.read_bytes() for pattern in patterns for path in folder.glob(pattern) if path.is_file()}
 
 
 def found_in(places: dict[str, bytes], *words: str) -> set[tuple[str, str]]:
@@ -205,7 +205,7 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
 
     await until(all_audited)
     logs = files(seeded.folder, "logs/*")
-    audit = {"export": exported.out.encode(), **files(seeded.folder, "audit*")}
+    audit = {"export": exported.out.encode(), **files(seeded.folder, "audit*", "audit*/*")}
     without_key = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace)
     stored = {
         **await histories(without_key),

@@ -83,6 +83,8 @@ async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
     await embedded_world.fault("cloud.create_cluster", "slow", delay_s=1.0)
+    # However late the cancellation comes, no line has sent its irreversible confirmation.
+    await embedded_world.fault("dns.register", "decline")
     lines = "".join(order(f"h{n}") for n in range(6))
     file = commands.folder.parent / f"{batch}.jsonl"
     file.write_text(lines)
