@@ -323,6 +323,9 @@ class StepCall:
         checked = self._with_id_checks(args, served_by) if self._by_model else self._tool
         may_repeat_what_remains = any(tool.name in transaction.remains.tools for tool in self._tools)
         policy = transaction.options.policy or Policy()
+        start = transaction.remote.start
+        # An earlier run of a served turn may have been another release's, which has renamed the saga's rules.
+        saga_has_policy = policy == start.policy and start.client <= 1
         details = CallDetails(
             identity=self._entry.identity,
             tool=describe(checked, definition.results.schema() if transaction.options.dry_run else None),
@@ -331,13 +334,13 @@ class StepCall:
             environment=(*engine.environment.items(),),
             seen=reads.state_for_script(self._tools) if self._script_tools else reads.state_for(self._tool, args),
             reason=last.decision.message if last and isinstance(last.decision, Verdict) else "",
-            context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
+            context=self._code.context.recorded(engine.activities.listed, start.principal),
             ask=REPEAT if may_repeat_what_remains else None,
             agent=self._agent,
             script_tools=script_tools_of(definition),
             shares_task=bool(last and self._invocation.call_id and self._task.only_call is None),
             waited_for_locks=stalled,
-            policy=Policy() if policy == transaction.remote.start.policy else policy,
+            policy=Policy() if saga_has_policy else policy,
             new_names=namesakes.new_names(),
         )
         return CallRequest(

@@ -14,7 +14,7 @@ Both are kept in the saga's notes, since a pause or a crash may come before the 
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -88,6 +88,7 @@ class _Note(Frozen):
     stops: tuple[Stop, ...] = ()
     midway: tuple[Agent, ...] = ()
     waiting: tuple[tuple[Position, str], ...] = ()
+    asked: tuple[tuple[Agent, tuple[str, ...]], ...] = ()
 
 
 class Unfinished:
@@ -103,12 +104,18 @@ class Unfinished:
         self.continued: tuple[Stop, ...] = ()
         self._midway: set[Agent] = set()
         self._waiting: dict[Position, str] = {}
+        self._asked: dict[Agent, tuple[str, ...]] = {}
         self._lock = threading.Lock()
 
     def dump(self) -> JsonObject:
         """Its state as a note; empty if nothing is unfinished."""
         with self._lock:
-            note = _Note(stops=self.stops, midway=tuple(sorted(self._midway)), waiting=tuple(self._waiting.items()))
+            note = _Note(
+                stops=self.stops,
+                midway=tuple(sorted(self._midway)),
+                waiting=tuple(self._waiting.items()),
+                asked=tuple(self._asked.items()),
+            )
             return note.model_dump(mode="json", exclude_defaults=True)
 
     def load(self, dumped: JsonValue) -> None:
@@ -118,6 +125,7 @@ class Unfinished:
             self.stops = note.stops
             self._midway = set(note.midway)
             self._waiting = dict(note.waiting)
+            self._asked = dict(note.asked)
 
     def stop(self, stop: Stop) -> None:
         """Record that an agent has ended early."""
@@ -168,6 +176,19 @@ class Unfinished:
     def is_midway(self, agent: Agent) -> bool:
         """Whether an agent's last answer has called tools."""
         return agent in self._midway
+
+    def set_asked(self, agent: Agent, tools: Iterable[str]) -> None:
+        """Record the tools with effects that an agent's last answer calls. The run may pause before it makes a call."""
+        with self._lock:
+            self._asked.pop(agent, None)
+            if names := tuple(sorted(set(tools))):
+                self._asked[agent] = names
+
+    @property
+    def asked_tools(self) -> list[str]:
+        """The tools with effects that the agents' last answers call."""
+        with self._lock:
+            return [name for names in self._asked.values() for name in names]
 
     @property
     def waiting(self) -> list[str]:

@@ -136,6 +136,8 @@ class Endings:
         self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
         for call in answer.tool_calls:
             self._open[call["name"], call["id"]] = _OpenCall(call, speaker.graph, speaker)
+        with_effect = (call["name"] for call in answer.tool_calls if self._has_effect(_OpenCall(call, speaker.graph)))
+        self._memo.unfinished.set_asked(speaker.agent, filter(self._transaction.is_shared, with_effect))
         if reason := why_incomplete(answer):
             self._stop(speaker, reason, may_be_retried=bool(answer.tool_calls or answer.invalid_tool_calls))
 

@@ -2,7 +2,8 @@
 
 Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
 to run, and end without an error, and without the hotel. Or the release removes ``book_flight``, so that nothing could
-undo the flight. In both cases the run is not resumed. Its saga stays open for a release that has the node and the tool.
+undo the flight; or ``book_hotel``, which the model has just asked for. In each case the run is not resumed. Its saga
+stays open for a release that has the node and the tools.
 """
 
 from langchain_core.runnables import RunnableConfig
@@ -31,12 +32,13 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
             f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
             f"resumed: {KEEP_NODES}"
         )
-    for call in memo.entries:
-        is_needed = call.shared and not call.superseded and (call.done or call.question is not None)
-        if is_needed and not tools.is_known(call.tool):
+    counted = (call for call in memo.entries if call.shared and not call.superseded)
+    called = [call.tool for call in counted if call.done or call.question is not None]
+    for name in (*called, *memo.unfinished.asked_tools):
+        if not tools.is_known(name):
             raise IncompatibleRelease(
-                f"the run depends on the tool {call.tool!r}, which this process has not declared, so it was not "
-                f"resumed: declare it when the process starts, or give its successor formerly={call.tool!r}"
+                f"the run depends on the tool {name!r}, which this process has not declared, so it was not "
+                f"resumed: declare it when the process starts, or give its successor formerly={name!r}"
             )
 
 

@@ -15,7 +15,7 @@ from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, Limit, Limits, Policy, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, IncompatibleRelease, Limit, Limits, Policy, SagaRolledBack, SagaState, compensable
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.saga.policy.approvals import decide_approval
@@ -51,8 +51,9 @@ class Shop:
         tool: Any = compensable(undo=refund, formerly=formerly)(pay)
         return tool
 
-    def first_release(self, policy: Policy, *answers: AIMessage) -> Any:
-        agent = create_agent(says(*answers), [self.desk.book, self.payment_tool(self.old)], checkpointer=self.saver)
+    def first_release(self, policy: Policy, *answers: AIMessage, **options: Any) -> Any:
+        tools = [self.desk.book, self.payment_tool(self.old)]
+        agent = create_agent(says(*answers), tools, checkpointer=self.saver, **options)
         return self.sagas.wrap(agent, policy=policy)
 
     def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True) -> Any:
@@ -84,6 +85,20 @@ def test_a_call_under_the_former_name_counts_as_refused(shop: Shop) -> None:
         shop.second_release(asking_for(shop.new)).invoke(APPROVE, THREAD)
 
     assert (shop.desk.booked, shop.paid) == ([], [])
+
+
+def test_a_call_that_has_not_reached_its_removed_tool_holds_the_run(shop: Shop) -> None:
+    answers = (asks("book", what="flight"), asks(shop.old, what="fare"), AIMessage("Done."))
+    first = shop.first_release(Policy(), *answers, interrupt_before=["tools"])
+    first.invoke(GO, THREAD)
+    first.invoke(None, THREAD)
+
+    with pytest.raises(IncompatibleRelease, match=shop.old):
+        shop.second_release(Policy(), is_renamed=False).invoke(None, THREAD)
+    assert (shop.desk.booked, shop.paid) == (["flight"], [])
+
+    first.invoke(None, THREAD)
+    assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
 
 
 def test_a_model_may_make_that_call_again_under_the_new_name(shop: Shop) -> None:
