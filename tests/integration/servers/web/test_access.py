@@ -28,6 +28,7 @@ from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
 from countermand.testing.servers import until
+from tests.support.contexts import settled_context
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -153,6 +154,7 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
 async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, page_valkey: RedisServer) -> None:
     saga = await shop.say("talk", "hello")
     session = saga.partition("/")[0]
+    await settled_context(shop.served.client, session)
     cases: dict[str, tuple[JsonObject, str, frozenset[str]]] = {
         "get_context": ({"session": session}, "hello", STAFF),
         "read_feed": ({"session": session}, "available", STAFF),
