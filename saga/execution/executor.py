@@ -251,7 +251,9 @@ class Executor:
         # After a failure it stops: the rollback that follows retries that undo before it undoes earlier steps.
         await uninterrupted(go_back(self._ledger, step_no))
         left = [
-            step for step in self.steps[step_no:] if step.compensation is not Compensation.NONE and not step.settled
+            step
+            for step in self.steps[step_no:]
+            if step.compensation is not Compensation.NONE and not step.leaves_no_effect
         ]
         if left:
             why = "can't wait for a late request" if all(step.awaits_check for step in left) else "failed"
@@ -490,7 +492,7 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
             await await_undo(ledger, step)
         if step.may_be_in_effect and stop_at_failure:
             return
-        if not step.settled:
+        if not step.leaves_no_effect:
             unsettled.append(step)
 
 
@@ -539,7 +541,7 @@ def _incomplete(ledger: Ledger) -> bool:
     cause = ledger.failure
     bug = cause is not None and cause.kind is CauseKind.BUG
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
-    unknown = any(not step.settled and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
+    unknown = any(not step.leaves_no_effect and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
     unwanted = cause is not None and cause.kind in {CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
     made = sum(step.tool.effect is Effect.IRREVERSIBLE and step.outcome is Outcome.DONE for step in ledger.steps)
     missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible

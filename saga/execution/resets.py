@@ -114,7 +114,7 @@ def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:
     """The recorded steps that may be in effect and that this run's ledger lacks."""
     # That this run did not make a call says nothing about an earlier run's.
     own = [step for step in ledger.steps if step.outcome is not Outcome.REFUSED]
-    return [step for step in recorded if not step.settled and not any(same_call(step, other) for other in own)]
+    return [step for step in recorded if not step.leaves_no_effect and not any(same_call(step, other) for other in own)]
 
 
 def _conflict(step: Step, why: str) -> Cause:

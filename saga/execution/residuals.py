@@ -262,7 +262,7 @@ class ResidualsWorkflow:
             step = next((step for step in self._open() if step.no == decision.step_no), None)
             if step is not None:
                 await self._stop_undo(step)
-            if step is None or step.settled:
+            if step is None or step.leaves_no_effect:
                 return self.report().settlement(decision)
             actor = f"operator:{decision.by}"
             self._record_left()
@@ -311,7 +311,7 @@ class ResidualsWorkflow:
             return str(step.wait.pending) if step.wait else retried
         if step.may_be_in_effect:
             return f"the undo failed again: {step.undo_error}"
-        return "undone" if step.settled else "undone; it will be checked again"
+        return "undone" if step.leaves_no_effect else "undone; it will be checked again"
 
     @workflow.update(name=FINISHED)
     async def finished(self, by_saga: str) -> SagaReport:
@@ -351,7 +351,9 @@ class ResidualsWorkflow:
                     self._undos[known.no].cancel()
                 self._steps.remove(known)
             self._steps.append(step)
-            self._held = [other for other in self._held if other is not known] + ([] if step.settled else [step])
+            self._held = [other for other in self._held if other is not known] + (
+                [] if step.leaves_no_effect else [step]
+            )
         self._steps.sort(key=lambda step: step.no)
 
     @decide.validator
@@ -405,7 +407,7 @@ class ResidualsWorkflow:
 
     def _open(self) -> list[Step]:
         undecided = [step for step in self._held if not (step.is_conceded or step in self._given_up)]
-        return [] if self._accepted else [step for step in undecided if not step.settled]
+        return [] if self._accepted else [step for step in undecided if not step.leaves_no_effect]
 
     def _ended(self) -> bool:
         return not self._open() and not self._undos and workflow.all_handlers_finished()

@@ -351,7 +351,7 @@ class Step:
         return not self.is_watched or (self.healing is not None and self.healing.attempts > 1)
 
     @property
-    def settled(self) -> bool:
+    def leaves_no_effect(self) -> bool:
         """True if the step is known to have no effect, now or later."""
         return not self.may_be_in_effect and not self.awaits_check
 
@@ -363,7 +363,7 @@ class Step:
     @property
     def is_residual(self) -> bool:
         """True if the step may have an effect that its saga's rollback should have removed."""
-        return not (self.settled or self.stays)
+        return not (self.leaves_no_effect or self.stays)
 
     @property
     def reported_outcome(self) -> Outcome | None:
@@ -371,14 +371,14 @@ class Step:
         was_refused = self.failure is not None and self.failure.kind is CauseKind.REFUSED
         # A call that was partly done has a result, or else a probe has seen its effect.
         has_had_effect = self.result is not None or self.verified
-        if was_refused and self.settled and not has_had_effect:
+        if was_refused and self.leaves_no_effect and not has_had_effect:
             return Outcome.REFUSED
         return self.outcome
 
     @property
     def verified(self) -> bool:
         """True if the step is settled, and its probe no longer finds the effect."""
-        return self.evidence == "verified" and self.settled
+        return self.evidence == "verified" and self.leaves_no_effect
 
     @property
     def needs_person(self) -> bool:
@@ -472,7 +472,7 @@ class Step:
         """Describe the step's remaining effect as a ``Residual``. ``waits_for`` is the step that blocks its undo."""
         if self.is_watched:
             return self._watching()
-        if self.conflict is not None and self.compensation is not Compensation.PENDING and not self.settled:
+        if self.conflict is not None and self.compensation is not Compensation.PENDING and not self.leaves_no_effect:
             return self._in_conflict()
         return self._not_undone(waits_for)
 

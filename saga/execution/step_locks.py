@@ -241,7 +241,7 @@ async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
 def _among(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
     """Look up an action in the saga's own steps. A later step counts as undecided: ``undo_to`` may undo it alone."""
     for step in steps:
-        if step.action == name and step.claims and not step.settled:
+        if step.action == name and step.claims and not step.leaves_no_effect:
             done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE
             if done and (before is None or step.no < before):
                 return Earlier(name=name, state="done", result=step.result)

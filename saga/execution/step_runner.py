@@ -42,7 +42,7 @@ class StepRunner:
         if await self._gets_turn(step) and await self._may_run(step):
             await self._call(step)
         self._ledger.journal.record_outcome(step)
-        if step.settled:
+        if step.leaves_no_effect:
             self._ledger.locks.release([step])
 
     async def _gets_turn(self, step: Step) -> bool:

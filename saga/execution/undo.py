@@ -136,7 +136,7 @@ def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
             step.undo_error = f"{wait.pending.reference} was still pending at {as_time(wait.pending.deadline)}"
         # A late completion still settles it.
         wait.listening = True
-    if step.settled:
+    if step.leaves_no_effect:
         ledger.locks.release([step])
     if step.compensation is not Compensation.PENDING:
         step.healing = None

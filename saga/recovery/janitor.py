@@ -252,7 +252,7 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
     if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
         return False
     steps = await all_steps(client, run.id, execution)
-    if all(Step.of(step, tools_of(client)).settled for step in steps):
+    if all(Step.of(step, tools_of(client)).leaves_no_effect for step in steps):
         return False
     if await was_held(client, f"{run.id}:{execution}"):
         return False

@@ -155,7 +155,7 @@ async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, 
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"),
-        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools).settled),
+        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools).leaves_no_effect),
         options=options,
     )
     await hold(client, residuals, task_queue=snapshot.task_queue)

@@ -192,7 +192,9 @@ ALL = {
         (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
     ),
     "simulation that undoes past a failing undo": _simulated(
-        Change("saga/execution/executor.py", "if not step.settled:\n            unsettled.append(step)", "pass")
+        Change(
+            "saga/execution/executor.py", "if not step.leaves_no_effect:\n            unsettled.append(step)", "pass"
+        )
     ),
     "simulation that undoes without evidence": _simulated(
         Change("saga/execution/activities.py", "if result is None:", "if False:")
