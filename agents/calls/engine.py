@@ -137,7 +137,7 @@ class ToolActivities:
         self.used.setdefault(saga_id, {}).update({tool.name: tool for tool in (handoff.tool, *handoff.script_tools)})
         self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
 
-    def forget(self, saga_id: str) -> None:
+    def drop_saga(self, saga_id: str) -> None:
         """Drop what was kept for a saga."""
         self.used.pop(saga_id, None)
         self.contexts.pop(saga_id, None)

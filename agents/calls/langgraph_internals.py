@@ -136,7 +136,7 @@ def current_messages() -> Sequence[object]:
     return ()
 
 
-def interrupts(error: BaseException | None) -> bool:
+def is_pause(error: BaseException | None) -> bool:
     """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
     return isinstance(error, errors.GraphInterrupt) or bool(
         error and _VALIDATES_ANSWERS and errors.is_invalid_resume(error)

@@ -444,7 +444,7 @@ class CallMemo:
             entry.refuse(refusal)
             entry.await_repeat()
 
-    def call_beside(self, position: Position, call_id: str | None) -> Entry | None:
+    def call_in_superstep(self, position: Position, call_id: str | None) -> Entry | None:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
         parent = position[:-1]
         task = position[-1]

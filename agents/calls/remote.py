@@ -463,7 +463,7 @@ class RemoteSaga:
             )
 
     def _forget(self) -> None:
-        self._engine.activities.forget(self.id)
+        self._engine.activities.drop_saga(self.id)
         self._engine.before_exit.pop(self, None)
 
     async def _renew(self) -> None:

@@ -12,7 +12,7 @@ from typing import cast
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException
 
-from countermand.agents.calls.langgraph_internals import interrupts
+from countermand.agents.calls.langgraph_internals import is_pause
 from countermand.agents.calls.tool_code import Attempt
 from countermand.saga.model.errors import (
     ToolError,
@@ -60,7 +60,7 @@ def refusal(invocation: Invocation, attempt: Attempt, error: str, *, warning: st
     call_id = invocation.call_id
     if call_id is None and attempt.refused:
         return attempt.refused[0]
-    if call_id is None or interrupts(attempt.raised):
+    if call_id is None or is_pause(attempt.raised):
         raise attempt.raised or ToolRefused(error)
     if attempt.refused and (message := message_in(attempt.refused[0])):
         message.content = masked_refusal(message.text) + warning

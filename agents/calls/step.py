@@ -32,7 +32,7 @@ from countermand.agents.calls.arguments import edited, recorded_arguments, state
 from countermand.agents.calls.caller import Caller, CallerLeft
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.entries import Entry
-from countermand.agents.calls.langgraph_internals import interrupts, skip_answers
+from countermand.agents.calls.langgraph_internals import is_pause, skip_answers
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import CALLED
 from countermand.agents.calls.task import Task, agent_in
@@ -130,7 +130,7 @@ class StepCall:
             yield
             self._note_reply()
         except Exception as error:
-            if not interrupts(error):
+            if not is_pause(error):
                 self._transaction.fail(error)
             raise
         except BaseException:
@@ -147,7 +147,7 @@ class StepCall:
 
     def _note_reply(self) -> None:
         entry = self._entry
-        has_interrupted = interrupts(self._code.last.raised)
+        has_interrupted = is_pause(self._code.last.raised)
         entry.answer(has_result=self._reply.result is not None, refusal="" if has_interrupted else self._reply.error)
         if entry.done and entry.identity not in self._task.finished:
             self._task.finished.add(entry.identity)
@@ -188,7 +188,7 @@ class StepCall:
         transaction = self._transaction
         reply = self._reply
         attempt = self._code.last
-        if not self._is_read and not interrupts(attempt.raised):
+        if not self._is_read and not is_pause(attempt.raised):
             event = {"countermand": "step", "saga": transaction.remote.id, "tool": self._tool.name}
             transaction.show({**event, "call": self._entry.shown, "outcome": self._outcome()})
         if reply.ended is not None:

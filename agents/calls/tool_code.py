@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from countermand.agents.calls.caller import Job
-from countermand.agents.calls.langgraph_internals import Answers, interrupts
+from countermand.agents.calls.langgraph_internals import Answers, is_pause
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import (
     NotCalled,
@@ -103,7 +103,7 @@ class ToolCode:
             last.returned = []
             return error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error))
         last.raised = error
-        if interrupts(error):
+        if is_pause(error):
             if declared.interrupts_first or self._tool.effect is Effect.READ:
                 return NotCalled("it interrupted the run before its effect")
             last.raised = ToolDeclarationError(

@@ -186,7 +186,7 @@ class Transaction:
         graph_tools: The tools of the graph that it runs.
         earlier: What its thread has spent and read before.
         carried: What counts of the saga whose run it finishes, if that has stopped after its pivot.
-        unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
+        active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
         threads: The threads that it has run on.
         remains: What those threads must not do again.
         thread_id: The thread of its first run that has one.
@@ -213,7 +213,7 @@ class Transaction:
         self.state: Running | Finished = Running()
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.earlier, self.carried = SessionState(), Carried()
-        self.unfinished: set[object] = set()
+        self.active_runs: set[object] = set()
         self.thread_id = ""
         self.threads: dict[object, Reader] = {}
         self.remains, self.decisions = Remains(), Decisions(engine)
@@ -450,7 +450,7 @@ class Transaction:
             failure = failure or self.first.left_over()
             self.state = Finished(failure, None if failure else self.first.report)
             return self.state
-        if failure is None and remote.ended is None and self.memo.paused and not self.unfinished:
+        if failure is None and remote.ended is None and self.memo.paused and not self.active_runs:
             # A node that has timed out may have left a call running, and its loop may close once this returns.
             await remote.finish_calls()
             await self.save(pause=True)
@@ -574,7 +574,7 @@ class Transaction:
     def _flaw(self) -> Cause | None:
         """Return what is missing from a run that has returned without an error."""
         memo = self.memo
-        if self.unfinished or memo.is_midway():
+        if self.active_runs or memo.is_midway():
             return _STOPPED
         if cause := self.why_unfinished():
             return cause

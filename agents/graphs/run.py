@@ -25,7 +25,7 @@ from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.langgraph_internals import (
     LENIENT_RESUME,
     awaited_nodes,
-    interrupts,
+    is_pause,
     names_interrupts,
     without_stale_answers,
 )
@@ -110,7 +110,7 @@ class Run:
             self._recorder.begin(start.graph, start.input, config, start.context)
             self._handlers.append(self._recorder)
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
-        self.transaction.unfinished.add(self)
+        self.transaction.active_runs.add(self)
 
     @property
     def config(self) -> RunnableConfig:
@@ -321,10 +321,10 @@ class Run:
         if self._kept and self._kept.lacks_taint:
             await self._kept.save(caller)
         transaction.save_reads = None
-        transaction.unfinished.discard(self)
+        transaction.active_runs.discard(self)
         if self._paused:
             transaction.memo.paused.remove(root.name)
-        pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
+        pauses = is_pause(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
         if self._was_rejected(error):
             await self._put_question_back(caller)
             await self._note_pause(caller)
@@ -424,7 +424,7 @@ class Run:
         await self._note_breakpoints(caller)
         await self._begin_saga(caller)
         self._paused = True
-        self.transaction.unfinished.discard(self)
+        self.transaction.active_runs.discard(self)
         self.transaction.memo.paused.append(self._root.name)
 
     async def _note_breakpoints(self, caller: Caller) -> None:

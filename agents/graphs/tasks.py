@@ -17,9 +17,9 @@ from countermand.agents.calls.langgraph_internals import (
     Counters,
     current_messages,
     has_memory,
-    interrupts,
     is_breakpoint,
     is_called,
+    is_pause,
     namespace_of,
     path_of,
     subgraph_number,
@@ -213,7 +213,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        self._end_call(run_id, Status.PAUSED if interrupts(error) else Status.FAILED, error)
+        self._end_call(run_id, Status.PAUSED if is_pause(error) else Status.FAILED, error)
         if is_failure(error):
             self._note_failure(run_id)
 
@@ -285,7 +285,7 @@ class TaskWatcher(GraphCallbackHandler):
         in_subgraph = execution.graph is not self.root
         declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
         sibling = Sibling(call["name"], call["id"], declared[0] if declared else None)
-        earlier = self._memo.call_beside(execution.task.position, call["id"])
+        earlier = self._memo.call_in_superstep(execution.task.position, call["id"])
         if answer is not None:
             sibling.status = Status.FAILED if answer.status == "error" else Status.SUCCEEDED
         elif earlier is not None and earlier.refusal and not earlier.released:
@@ -465,7 +465,7 @@ class TaskWatcher(GraphCallbackHandler):
 
 def is_failure(error: BaseException | None) -> bool:
     """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
-    return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)
+    return error is not None and not isinstance(error, GraphBubbleUp) and not is_pause(error)
 
 
 def _last_calls(

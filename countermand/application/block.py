@@ -92,7 +92,7 @@ class TransactionBlock:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
         self._entered, self._around = True, block_scope.get()
         if self._scope.outer:
-            self._transaction.unfinished.add(self)
+            self._transaction.active_runs.add(self)
         block_scope.set(self._scope)
         return self
 
@@ -125,7 +125,7 @@ class TransactionBlock:
         if not self._scope.outer:
             return True
         transaction.fail(error if is_failure(error) else None)
-        transaction.unfinished.discard(self)
+        transaction.active_runs.discard(self)
         if transaction.is_finished and error is None:
             transaction.check_open()
             raise CountermandError(

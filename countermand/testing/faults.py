@@ -270,7 +270,7 @@ class FaultInjector(ToolInterceptor):
 
     def _forget(self, saga_id: str) -> None:
         activities = self._activities()
-        activities.forget(saga_id)
+        activities.drop_saga(saga_id)
         own = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
         self.unknown_elsewhere = [name for name in own if activities.known.find(name) is None]
         if self.unknown_elsewhere:
