@@ -148,9 +148,11 @@ class _LoggingSaver(InMemorySaver):
         return super().put(config, *rest)
 
     @override
-    def put_writes(self, config: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        self.log.append(("put_writes", config, *deepcopy(rest)))
-        super().put_writes(config, *rest)
+    def put_writes(self, config: Any, writes: Any, *rest: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        # LangGraph's ``NodeTimeoutError`` can't be copied, and nothing changes an error.
+        errors = {id(value): value for _, value in writes if isinstance(value, BaseException)}
+        self.log.append(("put_writes", config, deepcopy(writes, errors), *rest))
+        super().put_writes(config, writes, *rest)
 
 
 def _is_outermost(write: tuple[Any, ...]) -> bool:
