@@ -41,7 +41,7 @@ from countermand.saga.audit.database import (
 )
 from countermand.saga.audit.entries import Entry, SagaEntries
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, Signer, load_signer, trusted_keys
-from countermand.saga.audit.watermarks import RESTORES, Watermarks, log_id_of
+from countermand.saga.audit.watermarks import RESTORES, LogId, Watermarks
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, truncate_journal, writing
 
@@ -111,7 +111,7 @@ class _Written(NamedTuple):
 
     receipt: Receipt
     head: TreeHead | None = None
-    log_id: str = ""
+    log_id: LogId | None = None
 
 
 class AuditLog:
@@ -197,7 +197,7 @@ class AuditLog:
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
         with self._turn:
             written = self._write(batch, record)
-            if written.head is not None and self.watermarks is not None:
+            if self.watermarks and written.log_id and written.head:
                 self.watermarks.advance(written.log_id, written.head)
         if written.head is not None:
             self._publish(written.head)
@@ -239,7 +239,8 @@ class AuditLog:
                 [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
             )
             head = self._add_leaf(connection, leaf, leaf_hash(body), now)
-            return _Written(receipt, head, log_id_of(connection))
+            log_id = self.watermarks.identify(connection) if self.watermarks else None
+            return _Written(receipt, head, log_id)
 
     def _publish(self, head: TreeHead) -> None:
         if self._heads is not None:

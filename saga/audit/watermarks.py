@@ -3,17 +3,22 @@
 A restored database is a valid, shorter log, and nothing in it shows the loss. So each machine keeps the newest head
 that it has signed in a file, the log's watermark. Say the watermark has size 120, and a backup has 100 receipts. Until
 ``countermand admin restore`` has declared that gap, the log takes no receipt, and a missing record proves nothing.
+
+One state folder may serve several logs, so a watermark's file is named ``<first leaf>.<address>.json``. The first leaf
+identifies a log, also after it was restored on another server. An empty log has only its address: it is behind if this
+machine has signed a head at that address, and otherwise it is new.
 """
 
 import uuid
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import ValidationError
 from sqlalchemy import Connection, bindparam, select
 
 from countermand._files import make_private_folder
-from countermand.saga.audit.chain import Receipt, TreeHead, canonical_json
+from countermand.saga.audit.chain import Receipt, TreeHead, canonical_json, sha256
 from countermand.saga.audit.database import HeadRow, NodeRow, ReceiptRow
 from countermand.saga.model.errors import LogBehind
 
@@ -27,19 +32,44 @@ _HEAD = select(HeadRow.body).filter_by(size=bindparam("size"))
 _LAST_RESTORE = select(ReceiptRow.body).filter_by(saga=RESTORES).order_by(ReceiptRow.n.desc()).limit(1)
 
 
+class LogId(NamedTuple):
+    """Identifies a log by two digests. ``first_leaf`` is empty while the log is."""
+
+    first_leaf: str
+    address: str
+
+    def may_be(self, other: "LogId") -> bool:
+        """Whether this log may be the ``other``, as it is now or as a backup has it."""
+        if self.first_leaf:
+            return self.first_leaf == other.first_leaf
+        return self.address == other.address
+
+
 class Watermarks:
     """The watermarks in a state folder: one for each log that its processes have written to."""
 
     def __init__(self, state_folder: Path) -> None:
+        self._state_folder = state_folder
         self._folder = state_folder / "audit-watermarks"
 
-    def advance(self, log_id: str, head: TreeHead) -> None:
+    def identify(self, connection: Connection) -> LogId:
+        """Return the id of the log that a connection leads to."""
+        first_leaf = connection.scalar(_FIRST_LEAF)
+        url = connection.engine.url
+        # The state folder may move, with a database in it.
+        address = f"{url.host}:{url.port}/{url.database}".replace(str(self._state_folder), "")
+        return LogId(
+            first_leaf=first_leaf[:8].hex() if isinstance(first_leaf, bytes) else "",
+            address=sha256(address.encode())[:16],
+        )
+
+    def advance(self, log: LogId, head: TreeHead) -> None:
         """Keep a head that the log has committed."""
         make_private_folder(self._folder)
         # Renamed once it is complete, since another process may read it at any time.
         new = self._folder / uuid.uuid4().hex
         new.write_bytes(canonical_json(head))
-        new.replace(self._folder / f"{log_id}.json")
+        new.replace(self._folder / f"{log.first_leaf}.{log.address}.json")
 
     def check(self, connection: Connection) -> None:
         """Raise ``LogBehind`` if the log lacks its watermark, and no later restore was declared.
@@ -48,25 +78,22 @@ class Watermarks:
         that of a later append.
         """
         watermarks = self._read()
-        watermark = watermarks.get(log_id_of(connection))
-        if watermark is None:
+        log = self.identify(connection)
+        own = [head for marked, head in watermarks.items() if log.may_be(marked)]
+        if not own:
             return
+        watermark = max(own, key=lambda head: head.time)
         if connection.scalar(_HEAD, {"size": watermark.size}) == canonical_json(watermark).decode():
             return
         restore = connection.scalar(_LAST_RESTORE)
         if restore is None or Receipt.model_validate_json(restore).time < watermark.time:
             raise LogBehind(watermark.time)
 
-    def _read(self) -> dict[str, TreeHead]:
-        watermarks: dict[str, TreeHead] = {}
+    def _read(self) -> dict[LogId, TreeHead]:
+        watermarks: dict[LogId, TreeHead] = {}
         for path in self._folder.glob("*.json"):
+            first_leaf, _, address = path.stem.partition(".")
             # A power failure may leave an empty file. The next append replaces it.
             with suppress(ValidationError):
-                watermarks[path.stem] = TreeHead.model_validate_json(path.read_bytes())
+                watermarks[LogId(first_leaf, address)] = TreeHead.model_validate_json(path.read_bytes())
         return watermarks
-
-
-def log_id_of(connection: Connection) -> str:
-    """Identify a log by its first leaf, which a restore keeps, also on another server. An empty log has no id."""
-    first_leaf = connection.scalar(_FIRST_LEAF)
-    return first_leaf[:8].hex() if isinstance(first_leaf, bytes) else ""

@@ -89,6 +89,15 @@ def test_a_log_that_has_gone_back_takes_nothing_until_each_restore_is_declared(t
     assert kinds(trail) == set()
 
 
+def test_so_does_a_log_that_has_gone_back_to_before_its_first_receipt(trail: Trail) -> None:
+    trail.path.unlink()
+
+    with pytest.raises(LogBehind):
+        trail.append("a", order("a"))
+    declare(trail)
+    assert trail.append("a", order("a")).n == 1
+
+
 def test_the_watermark_of_another_log_says_nothing(trail: Trail, tmp_path: Path) -> None:
     for saga_id in ("a", "b"):
         with closing(AuditLog.in_folder(trail.folder, database=str(tmp_path / "other.db"))) as other:
