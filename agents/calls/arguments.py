@@ -61,6 +61,18 @@ def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 
+def mismatched_names(tool: AnyTool, given: AbstractSet[str]) -> frozenset[str]:
+    """Return the given names that are no parameters of a tool, and its required parameters that are not given."""
+    if issubclass(tool.args, RootModel):
+        schema = tool.args.model_json_schema()
+        parameters = set(schema.get("properties", ()))
+        required = set(schema.get("required", ()))
+    else:
+        parameters = set(tool.args.model_fields)
+        required = {name for name, field in tool.args.model_fields.items() if field.is_required()}
+    return frozenset((given - parameters) | (required - given))
+
+
 def state_read_by(invocation: Invocation) -> dict[str, str]:
     """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
     values: dict[str, object] = {}

@@ -48,6 +48,7 @@ class Entry(BaseModel):
         call_ids: The ids that models have given to it and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
+        mismatched: The names in which the arguments differed from the tool's parameters, as with ``**kwargs``.
         state: A digest of each field of the graph's state that its tool has got.
         may_differ: The arguments in which it may differ from a refused call that it replaces.
         after: The refused calls of its tool to which it can be a reaction.
@@ -75,6 +76,7 @@ class Entry(BaseModel):
     call_ids: tuple[str, ...] = ()
     shown: str = ""
     values: dict[str, str] = {}
+    mismatched: frozenset[str] = frozenset()
     state: dict[str, str] = {}
     may_differ: frozenset[str] = frozenset()
     after: tuple[str, ...] = ()

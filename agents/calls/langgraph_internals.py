@@ -14,6 +14,7 @@ from itertools import count
 from typing import Any, TypeAlias, TypeGuard, TypeVar, cast
 from uuid import UUID
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph import errors, func
 from langgraph._internal._config import ensure_config
@@ -110,6 +111,11 @@ def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
     """Whether a task after a checkpoint has raised such an error. Checkpointers store an error as its ``repr``."""
     errors = [value for _, channel, value in saved.pending_writes or [] if channel == "__error__"]
     return any(isinstance(error, kind) or str(error).startswith(f"{kind.__name__}(") for error in errors)
+
+
+def is_for_unknown_tool(answer: ToolMessage) -> bool:
+    """Whether a ``ToolNode`` has answered a call by saying that it has no such tool."""
+    return answer.status == "error" and f"{answer.name} is not a valid tool" in answer.text
 
 
 def awaited_nodes(saved: CheckpointTuple) -> set[str]:

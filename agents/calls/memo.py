@@ -46,6 +46,7 @@ from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import CONTINUES_KEPT, DECISION, RISK, UNDECLARED, Notes, Progress, Wish
 from countermand.saga.model.types import JsonObject
+from countermand.tools.langchain import namesakes
 
 _UNFINISHED = "unfinished"
 """The key of the note with the stopped agents and the waiting tasks."""
@@ -170,6 +171,8 @@ class CallMemo:
             return
         if entry.done and not entry.committed_in:
             entry.committed_in = committed_in or finishes
+        # A release may have renamed the tool, and a node that runs again must find the call under the new name.
+        entry.tool = namesakes.current_name(entry.tool)
         self.entries.append(entry)
 
     def continue_kept(self, progress: Progress, saga_id: str) -> None:

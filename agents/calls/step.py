@@ -28,7 +28,13 @@ from countermand.agents.calls.approvals import (
     interrupt_for,
     interrupt_in_words,
 )
-from countermand.agents.calls.arguments import edited, recorded_arguments, state_read_by, without_defaults
+from countermand.agents.calls.arguments import (
+    edited,
+    mismatched_names,
+    recorded_arguments,
+    state_read_by,
+    without_defaults,
+)
 from countermand.agents.calls.caller import Caller, CallerLeft
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.entries import Entry
@@ -115,6 +121,7 @@ class StepCall:
         entry.queued = self._tool.outbox
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shared = self._transaction.is_shared(self._tool.name)
+        entry.mismatched = mismatched_names(self._tool, entry.values.keys())
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(self._invocation.tool.definition.declared.alternatives)
 

@@ -30,6 +30,7 @@ from countermand.agents.calls.positions import (
     is_handled,
     is_within,
 )
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import Frozen, JsonObject
 
 
@@ -89,6 +90,7 @@ class _Note(Frozen):
     midway: tuple[Agent, ...] = ()
     waiting: tuple[tuple[Position, str], ...] = ()
     asked: tuple[tuple[Agent, tuple[str, ...]], ...] = ()
+    unknown_names: tuple[str, ...] = ()
 
 
 class Unfinished:
@@ -105,6 +107,8 @@ class Unfinished:
         self._midway: set[Agent] = set()
         self._waiting: dict[Position, str] = {}
         self._asked: dict[Agent, tuple[str, ...]] = {}
+        # As digests, since a name that a model has made up may contain personal data.
+        self._unknown_names: set[str] = set()
         self._lock = threading.Lock()
 
     def dump(self) -> JsonObject:
@@ -115,6 +119,7 @@ class Unfinished:
                 midway=tuple(sorted(self._midway)),
                 waiting=tuple(self._waiting.items()),
                 asked=tuple(self._asked.items()),
+                unknown_names=tuple(sorted(self._unknown_names)),
             )
             return note.model_dump(mode="json", exclude_defaults=True)
 
@@ -126,6 +131,7 @@ class Unfinished:
             self._midway = set(note.midway)
             self._waiting = dict(note.waiting)
             self._asked = dict(note.asked)
+            self._unknown_names = set(note.unknown_names)
 
     def stop(self, stop: Stop) -> None:
         """Record that an agent has ended early."""
@@ -183,6 +189,15 @@ class Unfinished:
             self._asked.pop(agent, None)
             if names := tuple(sorted(set(tools))):
                 self._asked[agent] = names
+
+    def add_unknown_name(self, name: str) -> None:
+        """Record that a model has called a name for which its own release had no tool."""
+        with self._lock:
+            self._unknown_names.add(digest(name)[-8:])
+
+    def was_unknown(self, name: str) -> bool:
+        """Whether ``add_unknown_name`` has got this name, also in an earlier process."""
+        return digest(name)[-8:] in self._unknown_names
 
     @property
     def asked_tools(self) -> list[str]:

@@ -24,6 +24,7 @@ from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.arguments import without_defaults
+from countermand.agents.calls.langgraph_internals import is_for_unknown_tool
 from countermand.agents.calls.positions import Level, Position
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.calls.unfinished import Agent, Stop
@@ -136,6 +137,8 @@ class Endings:
         self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
         for call in answer.tool_calls:
             self._open[call["name"], call["id"]] = _OpenCall(call, speaker.graph, speaker)
+            if not self._tools.is_known(call["name"]):
+                self._memo.unfinished.add_unknown_name(call["name"])
         with_effect = (call["name"] for call in answer.tool_calls if self._has_effect(_OpenCall(call, speaker.graph)))
         self._memo.unfinished.set_asked(speaker.agent, filter(self._transaction.is_shared, with_effect))
         if reason := why_incomplete(answer):
@@ -187,7 +190,7 @@ class Endings:
             if answer is None:
                 self._open.setdefault(key, _OpenCall(call, graph))
                 continue
-            if not self._has_effect(_OpenCall(call, graph)):
+            if not (self._has_effect(_OpenCall(call, graph)) or self._may_be_removed(call, answer)):
                 self._note_answer(answer)
                 continue
             # The answers that new input brings along are those of earlier sagas.
@@ -220,6 +223,14 @@ class Endings:
                 self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
             elif left.progress == "asked" and self._is_tool(left.speaker.agent, name):
                 self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
+
+    def _may_be_removed(self, call: ToolCall, answer: ToolMessage) -> bool:
+        """Whether a call may be one of a tool that a release has removed, rather than of a name that a model made up.
+
+        Say a model asks for ``pay``, and its process dies before the saga hears of that. The next release has no
+        ``pay``, and continues the run. Nothing tells whether that tool had an effect, so its call counts as refused.
+        """
+        return self.continues and is_for_unknown_tool(answer) and not self._memo.unfinished.was_unknown(call["name"])
 
     def _note_answer(self, answer: ToolMessage) -> None:
         """Note the answer to a call whose tool has no effect."""

@@ -2,13 +2,16 @@
 
 Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
 to run, and end without an error, and without the hotel. Or the release removes ``book_flight``, so that nothing could
-undo the flight; or ``book_hotel``, which the model has just asked for. In each case the run is not resumed. Its saga
-stays open for a release that has the node and the tools.
+undo the flight; or ``book_hotel``, which the model has just asked for. Or it renames an argument of ``book_flight``, so
+that a node which runs again would not find its earlier call, and would book again. In each case the run is not resumed.
+Its saga stays open for a release that has the node and the tools.
 """
 
 from langchain_core.runnables import RunnableConfig
 
+from countermand.agents.calls.arguments import mismatched_names
 from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.entries import Entry
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.transaction import KEEP_NODES
@@ -32,17 +35,27 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
             f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
             f"resumed: {KEEP_NODES}"
         )
-    counted = (call for call in memo.entries if call.shared and not call.superseded)
-    called = [call.tool for call in counted if call.done or call.question is not None]
+    counted = [call for call in memo.entries if call.shared and not call.superseded]
+    begun = [call for call in counted if call.done or call.question is not None]
+    called = [call.tool for call in begun]
     for name in (*called, *memo.unfinished.asked_tools):
         if not tools.is_known(name):
             raise IncompatibleRelease(
                 f"the run depends on the tool {name!r}, which this process has not declared, so it was not "
                 f"resumed: declare it when the process starts, or give its successor formerly={name!r}"
             )
+    for call in begun:
+        if changed := _changed_arguments(call):
+            raise IncompatibleRelease(
+                f"the run has called {call.tool} with arguments that no longer fit that tool ({', '.join(changed)}), "
+                "so it was not resumed: keep a tool's parameters until its open runs have ended, and give a new "
+                "parameter a default"
+            )
 
 
-def follow_renames(memo: CallMemo) -> None:
-    """Give a run's earlier calls the current names of their tools, so that a node which runs again finds them."""
-    for call in memo.entries:
-        call.tool = namesakes.current_name(call.tool)
+def _changed_arguments(call: Entry) -> list[str]:
+    """Return the names in which a call's arguments fitted its tool when it was made, and don't fit it now."""
+    given = call.values.keys()
+    by_tool = [mismatched_names(tool, given) - call.mismatched for tool in namesakes.variants(call.tool)]
+    # Of several tools with the same name, any one may be the call's.
+    return sorted(min(by_tool, key=len, default=frozenset[str]()))

@@ -41,7 +41,7 @@ from countermand.agents.graphs.endings import GraphRun
 from countermand.agents.graphs.kept_reads import KeptReads
 from countermand.agents.graphs.marks import Marks
 from countermand.agents.graphs.model_calls import model_handlers
-from countermand.agents.graphs.releases import check_release, follow_renames
+from countermand.agents.graphs.releases import check_release
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import (
     REMEMBERED,
@@ -177,7 +177,6 @@ class Run:
             # Like a run that has lost its worker, this one leaves the saga to another.
             served.is_lost = True
             raise
-        follow_renames(transaction.memo)
         await self._load_ids(caller)
         transaction.check_open()
 
@@ -514,7 +513,6 @@ class Run:
         decisions = decisions_in(self.input, origin.interrupts) if isinstance(self.input, Command) else {}
         await self._check_release(thread, origin, caller)
         stamp = await self._continue(origin, caller)
-        follow_renames(self.transaction.memo)
         for entry in self.transaction.memo.entries:
             entry.take(decisions)
         if decisions:

@@ -13,7 +13,8 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.types import Command
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
 
 from countermand import Countermand, IncompatibleRelease, Limit, Limits, Policy, SagaRolledBack, SagaState, compensable
 from countermand.agents.conversation.client import Chat
@@ -99,6 +100,77 @@ def test_a_call_that_has_not_reached_its_removed_tool_holds_the_run(shop: Shop) 
 
     first.invoke(None, THREAD)
     assert (shop.desk.booked, shop.paid) == (["flight"], ["fare"])
+
+
+def test_a_call_that_the_saga_has_not_heard_of_counts_as_refused_if_its_tool_is_removed(shop: Shop) -> None:
+    first = shop.first_release(Policy(), asks("book", what="flight"), interrupt_after=["tools"])
+    first.invoke(GO, THREAD)
+    # As if the process had died between its model's answer and its next request to the saga.
+    first.update_state(THREAD, {"messages": [asks(shop.old, what="fare")]}, as_node="model")
+
+    with pytest.raises(SagaRolledBack, match="not a valid tool"):
+        shop.second_release(Policy(), is_renamed=False).invoke(None, THREAD)
+
+    assert (shop.desk.booked, shop.paid) == ([], [])
+
+
+def test_a_name_that_the_model_has_made_up_before_a_pause_is_no_removed_tool(shop: Shop) -> None:
+    calls = [*asks("made_up").tool_calls, *asks(shop.old, what="fare").tool_calls]
+    agent = shop.first_release(asking_for(shop.old), AIMessage("", tool_calls=calls), AIMessage("Done."))
+
+    agent.invoke(GO, THREAD)
+    agent.invoke(APPROVE, THREAD)
+
+    assert shop.paid == ["fare"]
+
+
+def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(shop: Shop) -> None:
+    def pay(item: str) -> str:
+        """Pay for something."""
+        shop.paid.append(item)
+        return item
+
+    def refund(result: str) -> None:
+        shop.paid.remove(result)
+
+    def release(tool: Any) -> Any:
+        def pay_and_ask(_state: MessagesState) -> None:
+            tool.invoke(dict.fromkeys(tool.args, "fare"))
+            interrupt("Anything else?")
+
+        del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        namesakes.note(tool.declaration)
+        graph = StateGraph(MessagesState).add_node(pay_and_ask).add_edge(START, "pay_and_ask")
+        return shop.sagas.wrap(graph.compile(shop.saver))
+
+    pay.__name__ = shop.old
+    with_item = compensable(undo=refund)(pay)
+    with_what = shop.payment_tool(shop.old)
+    shop.sagas.add(with_what)
+    release(with_what).invoke(GO, THREAD)
+
+    with pytest.raises(IncompatibleRelease, match="item, what"):
+        release(with_item).invoke(Command(resume="No."), THREAD)
+    release(with_what).invoke(Command(resume="No."), THREAD)
+
+    assert shop.paid == ["fare"]
+
+
+def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
+    def release(tool: BaseTool) -> Any:
+        def pay(_state: MessagesState) -> None:
+            tool.invoke({"what": "fare"})
+
+        return shop.sagas.wrap(StateGraph(MessagesState).add_node(pay).add_edge(START, "pay").compile(shop.saver))
+
+    first = release(shop.payment_tool(shop.old))
+    first.invoke(GO, THREAD)
+    before_payment = next(state.config for state in first.get_state_history(THREAD) if state.next == ("pay",))
+    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+
+    release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(None, before_payment)
+
+    assert shop.paid == ["fare"]
 
 
 def test_a_model_may_make_that_call_again_under_the_new_name(shop: Shop) -> None:

@@ -19,6 +19,7 @@ from temporalio.client import Client
 
 from countermand.payloads.encryption import new_key
 from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import AuditLog
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.servers import servers_group, until
 from tests.support.commands import Commands
@@ -156,12 +157,13 @@ async def test_a_removed_tool_holds_every_saga_that_has_called_it(old: Deploymen
 
 
 @full_only
-async def test_a_changed_argument_leaves_the_undo_to_a_person(old: Deployment) -> None:
+async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(old: Deployment) -> None:
     new = old.with_variables(RELEASE="changed argument")
 
     assert "its arguments are no longer valid" in await new.doctor("release")
     async with new.running("finish") as outcomes:
-        assert (outcomes["open"], outcomes["approval"]) == ("committed", "committed")
+        for name in ("open", "approval"):
+            assert outcomes[name].startswith("IncompatibleRelease: the run has called book_flight with arguments")
         assert outcomes["committed"].startswith("needs_attention")
         assert "flight_number" in outcomes["committed"]
 
@@ -170,7 +172,11 @@ async def test_a_changed_argument_leaves_the_undo_to_a_person(old: Deployment) -
             return len(json.loads(listed.out)) == 2
 
         await until(both_need_attention)
-    assert new.booked == RIGHT | {"committed flight", "compensating flight"}
+    assert new.booked == UNDER_WAY | {"committed flight", "compensating flight"}
+
+    async with old.running("finish") as outcomes:
+        assert (outcomes["open"], outcomes["approval"]) == ("committed", "committed")
+    assert old.booked >= RIGHT
 
 
 @pytest.mark.full_only(like="test_locks_and_conversations_go_on_without_the_old_key")
@@ -209,8 +215,7 @@ async def test_a_key_is_retired_once_nothing_needs_it(old: Deployment) -> None:
 
 
 async def test_a_restored_database_stops_the_application_until_the_restore_is_declared(empty: Deployment) -> None:
-    # A log that is set back to before its first receipt looks like a new one.
-    assert (await empty.commands.run("admin", "restore")).code == 0
+    AuditLog.in_folder(empty.commands.folder).close()
     empty.copy_database("audit.db", "backup.db")
     old = await begin(empty)
     old.copy_database("backup.db", "audit.db")
