@@ -12,7 +12,6 @@ from typing import Any, Literal, cast, get_args
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
 
 from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
-from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.locks import FIELD
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 from countermand.saga.model.outlook import Outlook
@@ -31,14 +30,24 @@ from countermand.saga.model.types import (
 )
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
 from countermand.tools.errors import ErrorRules, Refusals
-from countermand.tools.functions import Callback, Function, arguments_of, defaults_of, field_of, values_for
+from countermand.tools.functions import (
+    CALL_KEY,
+    UNDO_KEY,
+    Callback,
+    Function,
+    arguments_of,
+    check_names_of_keys,
+    defaults_of,
+    field_of,
+    values_for,
+)
 from countermand.tools.restoring import Access, lock_of, with_guarded_undo, with_restore
 from countermand.tools.results import Results, failure_in, finished, held_result
 
 _LINKS = frozenset({"url", "urls", "uri"})
 
-_STEP_KEYS = {"call", "key", ORIGINAL_KEY}
-_CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
+_STEP_KEYS = {"call", CALL_KEY}
+_CONTEXT = {*_STEP_KEYS, "principal", "reference", "undo_reference"}
 
 
 # Applies the options of a declaration to a tool, with the checks that hold for every kind of tool.
@@ -267,17 +276,19 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         if inspect.iscoroutinefunction(function):
             raise ToolDeclarationError(f"tool {bare.name!r}: {option} is async: pass a plain function of the result")
     if declared.undo is not None:
-        undo = Callback.of(
-            declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"
-        )
+        offered_to_undo = {*offered, UNDO_KEY, "result", *results.fields}
+        check_names_of_keys(declared.undo, offered_to_undo, role=f"tool {bare.name!r}: its undo")
+        undo = Callback.of(declared.undo, offered_to_undo, bare.args, role=f"tool {bare.name!r}: its undo")
         # A field of the result that is named ``reference`` hides the step's, as an argument does.
-        from_result = undo.needs - (offered - ({"reference"} & results.fields - arguments))
+        from_result = undo.needs - (offered - ({"reference"} & results.fields - arguments)) - {UNDO_KEY}
         by_reference = "reference" in undo.needs - from_result - arguments
         names_step = bool(undo.needs & _STEP_KEYS - arguments)
         _check_undo(bare, undo, identifies_effect=names_step or by_reference or bool(from_result))
         needs_result = bool(from_result - {"result"} if _takes_none(undo) else from_result)
         by_key = names_step and not needs_result
-        keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (names_step or KEY in undo.needs)
+        keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (
+            names_step or UNDO_KEY in undo.needs - arguments
+        )
         name = getattr(declared.undo, "__name__", "")
         # Without another way to find the effect, an undo could only take None to mean that there is none.
         needs_result |= bool(from_result) and not (keyed or by_reference or declared.probe)
@@ -290,6 +301,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
             undo_name=name if name.isidentifier() else f"{bare.name}.undo",
         )
     if declared.probe is not None:
+        check_names_of_keys(declared.probe, offered, role=f"tool {bare.name!r}: its probe")
         probe = Callback.of(declared.probe, offered, bare.args, role=f"tool {bare.name!r}: its probe")
         tool = replace(tool, probe=_probe(probe, results))
     if isinstance(cost, Cost):
@@ -306,7 +318,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     if tool.guarantees.rejects_late_calls and not by_key:
         raise ToolDeclarationError(
             f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
-            "no result: let the undo take 'key' or 'call', and annotate its 'result' with '| None'"
+            "no result: let the undo take 'call_key' or 'call', and annotate its 'result' with '| None'"
         )
     tool = replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
     return with_guarded_undo(tool, declared.access, results) if declared.access and declared.undo else tool
@@ -334,9 +346,9 @@ def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> No
             raise ToolDeclarationError(
                 f"{name} would get nothing in {parameter.name!r}: take 'result', or an argument of the call by name"
             )
-    if KEY in undo.needs and not identifies_effect:
+    if UNDO_KEY in undo.needs - defaults_of(tool.args).keys() and not identifies_effect:
         raise ToolDeclarationError(
-            f"{name} gets its own key as {KEY!r}, which does not identify the call to undo: add the parameter 'key' "
+            f"{name} gets only its own key, which does not identify the call to undo: add the parameter {CALL_KEY!r} "
             "for that call's key"
         )
 

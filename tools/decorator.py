@@ -119,8 +119,9 @@ def compensable(
 
     Args:
         undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
-            name what it needs: ``result`` or an annotated field of it, any argument or all as ``args``, the call's
-            ``key``, its own ``idempotency_key``, ``principal``, or ``call``, the ``StepContext``.
+            name what it needs: ``result`` or an annotated field of it, any argument or all as ``args``,
+            ``call_key`` (the idempotency key that the call had), ``undo_key`` (the undo's own idempotency key),
+            ``principal``, or ``call``, the ``StepContext``.
         probe: Looks up a call that gave no answer, with parameters like the undo's. It returns the call's result, None
             if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's. An
             undo counts only once the probe no longer finds the effect.

@@ -257,8 +257,8 @@ def _difference(record: _Record, path: Path, now: Mapping[Path, str]) -> Differe
     return Difference(name=str(path), old=record.before[path] or None, ours=ours or None, current=now[path] or None)
 
 
-def _find(key: str) -> str | None:
-    with _opened(key) as (_, record):
+def _find(call_key: str) -> str | None:
+    with _opened(call_key) as (_, record):
         is_gone = record.now() == record.before != record.after and not any(map(Path.exists, record.folders))
         if is_gone or record.phase in {"new", "closed"}:
             return None

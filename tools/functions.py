@@ -16,6 +16,18 @@ from countermand.saga.model.types import JsonObject, StepContext
 
 Function = Callable[..., object]
 
+CALL_KEY = "call_key"
+"""The parameter that gets the idempotency key which the call had."""
+
+UNDO_KEY = "undo_key"
+"""The parameter that gets an undo's own idempotency key."""
+
+IS_TOOL = "countermand_is_tool"
+"""The attribute that marks a function which calls a LangChain tool, and so has that tool's parameters."""
+
+_KEYS_OF_TOOLS = {ORIGINAL_KEY: CALL_KEY, KEY: UNDO_KEY}
+"""What providers call the two keys. A tool may be a third party's, so that the user can't rename its parameters."""
+
 
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
     """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
@@ -53,12 +65,12 @@ class Callback:
         """Match parameters with the ``offered`` names. Raises ``ToolDeclarationError``, which begins with ``role``."""
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ToolDeclarationError(f"{role} must be a function, not {function!r:.60}")
-        hints, sources = hints_of(function), dict[str, str]()
+
+        sources: dict[str, str] = {}
         for name, parameter in inspect.signature(function).parameters.items():
             if parameter.kind in {parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL}:
                 continue
-            by_type = "call" if hints.get(name) is StepContext else "args" if hints.get(name) is args else None
-            source = next((source for source in (name, name.lstrip("_")) if source in offered), by_type or name)
+            source = _source_of(function, name, offered, args)
             if source in offered and parameter.kind is not parameter.POSITIONAL_ONLY:
                 sources[name] = source
             elif parameter.default is parameter.empty:
@@ -83,6 +95,51 @@ class Callback:
         return await call_function(self.function, **{name: values[source] for name, source in self.sources.items()})
 
 
+def _source_of(function: Function, parameter: str, offered: Collection[str], args: type) -> str:
+    """The name of the value that a parameter asks for. The caller checks whether that value is offered."""
+    # This comes before the fields of the result: a provider may echo the call's ``idempotency_key`` there, and would
+    # take an undo with that key for a repeat of the call.
+    key = _key_for_tool(function, parameter)
+    if key in offered and parameter not in defaults_of(args):
+        return key
+
+    # Linters want a leading underscore on a parameter that is not used.
+    for name in (parameter, parameter.lstrip("_")):
+        if name in offered:
+            return name
+
+    hint = hints_of(function).get(parameter)
+    if hint is StepContext:
+        return "call"
+    if hint is args:
+        return "args"
+    return parameter
+
+
+def _key_for_tool(function: Function, parameter: str) -> str:
+    """``CALL_KEY`` or ``UNDO_KEY`` if the function is a tool, and has this name for that key; otherwise empty."""
+    if getattr(function, IS_TOOL, None) is not True:
+        return ""
+    return _KEYS_OF_TOOLS.get(parameter, "")
+
+
+def check_names_of_keys(function: Function, offered: Collection[str], *, role: str) -> None:
+    """Raise ``ToolDeclarationError`` if an undo or a probe asks for a key by a name that does not say whose it is.
+
+    An optional parameter is rejected too: it would silently get its default.
+    """
+    if not callable(function):
+        return
+    for parameter in inspect.signature(function).parameters:
+        name = parameter.lstrip("_")
+        is_filled = parameter in offered or name in offered or bool(_key_for_tool(function, parameter))
+        if name in {"key", KEY, ORIGINAL_KEY} and not is_filled:
+            raise ToolDeclarationError(
+                f"{role} asks for {parameter!r}: take {CALL_KEY!r} for the key that the call had, or in an undo "
+                f"{UNDO_KEY!r} for the undo's own key"
+            )
+
+
 # The values that a callback can ask for.
 
 
@@ -100,12 +157,17 @@ def defaults_of(model: type[BaseModel]) -> Mapping[str, object]:
 
 
 def values_for(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
-    """Return the values that a callback can request by name. An argument ``key`` or ``principal`` takes priority."""
-    values = {**defaults_of(type(args)), **arguments_of(args), "args": args, "call": call}
-    if call is None:
-        return values
-    values = {"reference": call.reference, "undo_reference": call.undo_reference, **values}
-    return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
+    """Return the values that a callback can ask for, by name. An argument hides the step's value of the same name."""
+    of_step: dict[str, object] = {}
+    if call is not None:
+        of_step = {
+            CALL_KEY: call.step_key,
+            UNDO_KEY: call.key,
+            "principal": call.principal,
+            "reference": call.reference,
+            "undo_reference": call.undo_reference,
+        }
+    return {**of_step, **defaults_of(type(args)), **arguments_of(args), "args": args, "call": call}
 
 
 def field_of(result: object, name: str) -> object:

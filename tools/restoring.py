@@ -30,7 +30,7 @@ from countermand.saga.model.outlook import Cell, Outlook, mark, references_in
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
-from countermand.tools.functions import Callback, Function, arguments_of, defaults_of, field_of, values_for
+from countermand.tools.functions import CALL_KEY, Callback, Function, arguments_of, defaults_of, field_of, values_for
 from countermand.tools.results import Results, failure_in, has_fields_as_dict
 
 _WHOLE = ""
@@ -513,8 +513,8 @@ class _Creation:
     """The functions of a ``compensable`` tool with ``read=``."""
 
     def __init__(self, tool: AnyTool, access: Access, results: Results) -> None:
-        self._reader = _Reader(tool, access, {"result", *results.fields})
-        self._from_result = self._reader.callback.needs - {*self._reader.arguments, *_OF_CALL}
+        self._reader = _Reader(tool, access, {CALL_KEY, "result", *results.fields})
+        self._from_result = self._reader.callback.needs - {*self._reader.arguments, *_OF_CALL, CALL_KEY}
         self._undo = cast("_Undo", tool.undo)
         self._undoes_by_key = tool.undoes_by_key
         self._results = results

@@ -115,8 +115,8 @@ class Desk:
         def is_user(user_id: str, principal: Principal) -> bool:
             return user_id == principal.user
 
-        async def restore(key: str, principal: Principal) -> None:
-            self._shop.undo(principal.tenant, key)
+        async def restore(call_key: str, principal: Principal) -> None:
+            self._shop.undo(principal.tenant, call_key)
 
         owners = {"order": owns_order, "user": is_user}
         trust = Trust(owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args})

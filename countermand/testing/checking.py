@@ -24,7 +24,7 @@ from countermand.testing.playing import Conversation, RecordedAnswers, applicati
 from countermand.testing.watched_run import WatchedRun, describe_changes, result_of, state_reader
 
 _FIXES = {
-    "key": "{}: take an idempotency_key, send it to the provider, and undo by 'key'; or declare probe=",
+    "key": "{}: take an idempotency_key, send it to the provider, and undo by 'call_key'; or declare probe=",
     "probe": "{}: declare probe=, so that a lost answer needs no person",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",

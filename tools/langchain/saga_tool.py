@@ -29,7 +29,7 @@ from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_ke
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext, Undone
 from countermand.tools.declaration import Declaration
-from countermand.tools.functions import Function, call_function, hints_of
+from countermand.tools.functions import IS_TOOL, Function, call_function, hints_of
 from countermand.tools.results import Results, failure_in
 
 SCOPE = "__countermand"
@@ -366,6 +366,7 @@ def as_function(tool: BaseTool) -> Function:
 
     call.__name__, call.__doc__ = tool.name, tool.description
     vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
+    setattr(call, IS_TOOL, True)
     return call
 
 

@@ -37,8 +37,8 @@ async def list_effects() -> list[ListedEffect]:
 
 
 undoable = compensable(
-    undo=lambda key: provider("cancel", key=key),
-    probe=lambda key: key if key in in_effect() else None,
+    undo=lambda call_key: provider("cancel", key=call_key),
+    probe=lambda call_key: call_key if call_key in in_effect() else None,
     alternatives=[],
     guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
     monitoring=Monitoring(list_effects=list_effects),

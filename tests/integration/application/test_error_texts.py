@@ -137,7 +137,7 @@ def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Counterm
 
 
 def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
-    @compensable(undo=lambda key: None, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))  # noqa: ARG005
+    @compensable(undo=lambda call_key: None, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))  # noqa: ARG005
     def book(what: str, idempotency_key: str) -> str:
         if what == "yacht":
             raise ToolException("sold out")

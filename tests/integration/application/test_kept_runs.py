@@ -123,7 +123,10 @@ def test_finished_calls_stay_when_the_lease_runs_out(tmp_path: Path, desk: Desk)
 def test_a_provider_that_does_not_answer_undoes_only_its_own_call(sagas: Countermand, desk: Desk) -> None:
     rooms: set[str] = set()
 
-    @compensable(undo=lambda key: rooms.discard(key), guarantees=Guarantees(idempotent=True, rejects_late_calls=True))  # noqa: PLW0108 - matched by name
+    @compensable(
+        undo=lambda call_key: rooms.discard(call_key),  # noqa: PLW0108 - matched by name
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    )
     def stay(what: str, idempotency_key: str) -> str:
         rooms.add(idempotency_key)
         raise TimeoutError(what)

@@ -220,8 +220,8 @@ def test_a_tool_without_a_cost_does_not_slip_under_a_limit(sagas: Countermand, d
 async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Countermand) -> None:
     held: set[object] = set()
 
-    async def release(key: str, principal: Principal, seats: int) -> None:
-        held.remove((key, principal.user, seats))
+    async def release(call_key: str, principal: Principal, seats: int) -> None:
+        held.remove((call_key, principal.user, seats))
 
     @compensable(undo=release)
     def hold(idempotency_key: str, seats: int = 2) -> None:

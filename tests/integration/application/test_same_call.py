@@ -137,8 +137,8 @@ def test_a_key_that_the_schema_leaves_out_is_filled(sagas: Countermand) -> None:
     class Meeting(BaseModel):
         what: str
 
-    def cancel(key: str) -> None:
-        meetings.pop(key, None)
+    def cancel(call_key: str) -> None:
+        meetings.pop(call_key, None)
 
     @compensable(undo=cancel)
     @tool(args_schema=Meeting)

@@ -152,8 +152,8 @@ class Thing(Frozen):
 def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
     held: dict[str, Thing | None] = {}
 
-    def put_back(key: str) -> None:
-        held[key] = None
+    def put_back(call_key: str) -> None:
+        held[call_key] = None
 
     @compensable(undo=put_back)
     async def take_thing(call: StepContext, args: Thing) -> Thing:

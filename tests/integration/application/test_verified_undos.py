@@ -102,7 +102,11 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
 async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sagas: Countermand) -> None:
     cloud = Cloud([NOT_FOUND], [False])
 
-    @compensable(undo=lambda key: cloud.delete(key), probe=lambda key: cloud.find(key), guarantees=PROMPT_BY_KEY)
+    @compensable(
+        undo=lambda call_key: cloud.delete(call_key),
+        probe=lambda call_key: cloud.find(call_key),
+        guarantees=PROMPT_BY_KEY,
+    )
     def start(idempotency_key: str) -> str:
         cloud.start(idempotency_key)
         raise ToolException("no address is left")
@@ -184,7 +188,7 @@ class Trips:
             return {"id": "t1", "errors": ["no cars left"]}
 
         if style == "by_key":
-            return compensable(undo=lambda key: self.booked.pop(key, None))(by_key)
+            return compensable(undo=lambda call_key: self.booked.pop(call_key, None))(by_key)
         function = {"says_so": says_so, "times_out": times_out, "returns_errors": returns_errors}[style]
         return compensable(undo=lambda result: self.booked.pop(result["id"], None))(function)
 

@@ -158,8 +158,8 @@ def _world_of(account: str, step: StepContext | None) -> World:
     return world
 
 
-def _cancel(account: str, key: str) -> Undone:
-    return World.by_account[account].undo(key)
+def _cancel(account: str, call_key: str) -> Undone:
+    return World.by_account[account].undo(call_key)
 
 
 def _release(account: str, result: str) -> None:

@@ -44,9 +44,9 @@ class Agency:
         self.keys |= {key: number} if key else {}
         return number
 
-    def cancel(self, key: str) -> None:
-        self.rows.pop(self.keys.get(key) or 0, None)
-        self.keys[key] = None
+    def cancel(self, call_key: str) -> None:
+        self.rows.pop(self.keys.get(call_key) or 0, None)
+        self.keys[call_key] = None
 
     def state(self) -> object:
         return {"rows": self.rows, "seats": self.seats}
@@ -76,17 +76,17 @@ def booking(agency: Agency, *, sends_key: bool = True, name: str = "book", **dec
 
 
 def undo_does_nothing(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def forget(key: str) -> None:
-        agency.keys[key] = None
+    def forget(call_key: str) -> None:
+        agency.keys[call_key] = None
 
     return [booking(agency, undo=agency.cancel if repaired else forget)]
 
 
 def undo_takes_the_newest_row(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(key: str) -> None:
-        if own := agency.keys.get(key):
+    def cancel(call_key: str) -> None:
+        if own := agency.keys.get(call_key):
             del agency.rows[own if repaired else max(agency.rows)]
-        agency.keys[key] = None
+        agency.keys[call_key] = None
 
     return [booking(agency, undo=cancel)]
 
@@ -98,9 +98,9 @@ def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
         agency.seats -= idempotency_key not in agency.keys
         return agency.book(item, idempotency_key)
 
-    def cancel(key: str) -> None:
-        agency.seats += bool(agency.keys.get(key)) if repaired else 1
-        agency.cancel(key)
+    def cancel(call_key: str) -> None:
+        agency.seats += bool(agency.keys.get(call_key)) if repaired else 1
+        agency.cancel(call_key)
 
     return [compensable(undo=cancel, guarantees=FENCED)(book)]
 
@@ -115,18 +115,18 @@ def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseT
             before[idempotency_key], agency.seats = agency.seats, agency.seats - 1
         return agency.book(item, idempotency_key)
 
-    def cancel(key: str) -> None:
-        if agency.keys.get(key):
-            agency.seats = agency.seats + 1 if repaired else before[key]
-        agency.cancel(key)
+    def cancel(call_key: str) -> None:
+        if agency.keys.get(call_key):
+            agency.seats = agency.seats + 1 if repaired else before[call_key]
+        agency.cancel(call_key)
 
     return [compensable(undo=cancel, guarantees=FENCED)(book)]
 
 
 def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(key: str, result: int | None) -> None:
+    def cancel(call_key: str, result: int | None) -> None:
         agency.rows.pop(result or 0, None)
-        agency.cancel(key)
+        agency.cancel(call_key)
 
     return [booking(agency, sends_key=repaired, undo=cancel)]
 
@@ -163,17 +163,17 @@ def undo_needs_the_result(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
 
 def provider_accepts_late_calls(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(key: str) -> None:
-        agency.rows.pop(agency.keys.pop(key, None) or 0, None)
+    def cancel(call_key: str) -> None:
+        agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
 
     honest = Guarantees(idempotent=True, late_calls_within=SOON)
     return [booking(agency, undo=cancel, guarantees=honest if repaired else FENCED)]
 
 
 def undo_reads_a_context_variable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(key: str) -> None:
+    def cancel(call_key: str) -> None:
         if repaired or REGION.get() == "eu":
-            agency.cancel(key)
+            agency.cancel(call_key)
 
     return [booking(agency, undo=cancel)]
 
@@ -247,8 +247,8 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
 def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
     agency = Agency()
 
-    def cancel(key: str) -> None:
-        agency.rows.pop(agency.keys.pop(key, None) or 0, None)
+    def cancel(call_key: str) -> None:
+        agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
 
     tools = [booking(agency, undo=cancel, guarantees=Guarantees(idempotent=True))]
     report = report_of(agency, tools, faults=[Fault.LATE_REQUEST])
@@ -260,9 +260,9 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     agency, items = Agency(), list[str]()
 
-    def cancel(key: str, item: str) -> None:
+    def cancel(call_key: str, item: str) -> None:
         items.append(item)
-        agency.cancel(key)
+        agency.cancel(call_key)
 
     report = report_of(agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[Fault.KILL])
 
@@ -278,8 +278,8 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
 def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
     agency = Agency()
 
-    def find(key: str) -> int | None:
-        return agency.keys.get(key)
+    def find(call_key: str) -> int | None:
+        return agency.keys.get(call_key)
 
     report = report_of(agency, [booking(agency, probe=find if has_probe else None)], state=None, faults=[])
 
@@ -321,8 +321,8 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
         writers.append((idempotency_key, agency.rows[1]))
         agency.rows[1] = item
 
-    def move_back(key: str) -> None:
-        if writers[-1][0] != key:
+    def move_back(call_key: str) -> None:
+        if writers[-1][0] != call_key:
             raise ToolRefused("the address was changed since")
         agency.rows[1] = writers.pop()[1]
 
@@ -340,10 +340,10 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
 def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     agency = Agency()
 
-    def cancel(key: str) -> None:
+    def cancel(call_key: str) -> None:
         if len(agency.rows) > 1:
             raise ToolRefused("several bookings match")
-        agency.cancel(key)
+        agency.cancel(call_key)
 
     report = report_of(agency, [booking(agency, undo=cancel)], faults=[Fault.OTHER_CUSTOMERS])
 
@@ -364,10 +364,10 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
 def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
     agency = Agency()
 
-    def cancel(key: str) -> None:
-        own = agency.keys[key] or 0
+    def cancel(call_key: str) -> None:
+        own = agency.keys[call_key] or 0
         if own == max(agency.rows):
-            agency.cancel(key)
+            agency.cancel(call_key)
             if flaw == "erases the others":
                 agency.rows.clear()
             return

@@ -37,9 +37,9 @@ def reach(order: str, point: str) -> None:
             threading.Event().wait(0.05)
 
 
-def cancel(order: str, key: str) -> None:
+def cancel(order: str, call_key: str) -> None:
     reach(order, "undo")
-    for booking in Path(order.split(maxsplit=1)[0]).glob(f"*.{key.replace('/', '-')}.booked"):
+    for booking in Path(order.split(maxsplit=1)[0]).glob(f"*.{call_key.replace('/', '-')}.booked"):
         booking.unlink(missing_ok=True)
 
 

@@ -53,8 +53,8 @@ def _book(what: str, key: str, number: str) -> str:
     return f"{what}.{key}.{number}.booked"
 
 
-def _find(what: str, key: str) -> str | None:
-    return next(map(str, Path(what).parent.glob(f"*.{key}.*.booked")), None)
+def _find(what: str, call_key: str) -> str | None:
+    return next(map(str, Path(what).parent.glob(f"*.{call_key}.*.booked")), None)
 
 
 def _cancel(result: str) -> None:
@@ -62,8 +62,8 @@ def _cancel(result: str) -> None:
         Path(result).rename(f"{result}.cancelled")
 
 
-def _cancel_by_key(what: str, key: str) -> None:
-    if booking := _find(what, key):
+def _cancel_by_key(what: str, call_key: str) -> None:
+    if booking := _find(what, call_key):
         _cancel(booking)
 
 

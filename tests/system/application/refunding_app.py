@@ -24,8 +24,8 @@ def _cancel(result: str) -> None:
         Path(result).rename(f"{result}.cancelled")
 
 
-def _find(order: str, key: str) -> str | None:
-    return next(map(str, Path(order).parent.glob(f"*.{key}.*.refunded")), None)
+def _find(order: str, call_key: str) -> str | None:
+    return next(map(str, Path(order).parent.glob(f"*.{call_key}.*.refunded")), None)
 
 
 def _refund(order: str, key: str) -> str:

@@ -20,8 +20,8 @@ from tests.support.own_graphs import Obedient
 LEASE = timedelta(seconds=6)
 
 
-def _find(what: str, key: str) -> str | None:
-    return next(map(str, Path(what).parent.glob(f"{Path(what).name}.{_file_name(key)}.*.made")), None)
+def _find(what: str, call_key: str) -> str | None:
+    return next(map(str, Path(what).parent.glob(f"{Path(what).name}.{_file_name(call_key)}.*.made")), None)
 
 
 def _file_name(key: str) -> str:

@@ -58,8 +58,8 @@ class Agency:
             self.rows.pop(f"{key}:undo" if self.bug == "wrong key" else key, None)
 
     def plain_tool(self) -> BaseTool:
-        def cancel(key: str) -> None:
-            self.remove(key)
+        def cancel(call_key: str) -> None:
+            self.remove(call_key)
 
         @compensable(undo=cancel)
         def book(item: str, idempotency_key: str) -> dict[str, str]:

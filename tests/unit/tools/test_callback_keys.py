@@ -1,0 +1,104 @@
+"""The names by which an undo, a probe and a read ask for idempotency keys."""
+
+# ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from langchain_core.tools import tool
+
+from countermand import Frozen, StepContext, compensable
+from countermand.tools import ToolDeclarationError
+
+CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
+UNDO = CALL.model_copy(update={"key": f"{CALL.step_key}:undo"})
+
+
+class Seat(Frozen):
+    row: int = 1
+
+
+class Room(Frozen):
+    key: str = "brass"
+    original_key: str = "iron"
+
+
+class Receipt(Frozen):
+    idempotency_key: str = "echoed"
+
+
+async def book_seat(_call: StepContext, _args: Seat) -> Seat:
+    return Seat()
+
+
+async def book_room(_call: StepContext, _args: Room) -> Receipt:
+    return Receipt()
+
+
+async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
+    got: list[object] = []
+    declare = compensable(
+        undo=lambda call_key, undo_key: got.append((call_key, undo_key)), probe=lambda call_key: got.append(call_key)
+    )
+    declared: Any = declare.define(book_seat)
+
+    await declared.undo(UNDO, Seat(), None)
+    await declared.probe(CALL, Seat())
+
+    assert got == [(CALL.step_key, UNDO.key), CALL.step_key]
+
+
+async def test_a_read_gets_the_key_of_the_call() -> None:
+    declare = compensable(undo=lambda call_key: None, read=lambda call_key: {"made_by": call_key})
+    declared: Any = declare.define(book_seat)
+
+    snapshot = await declared.tracking.after(CALL, Seat(), Seat())
+
+    assert snapshot.after == {"made_by": CALL.step_key}
+
+
+@pytest.mark.parametrize("role", ["undo", "probe"])
+@pytest.mark.parametrize(
+    "function",
+    [lambda key: None, lambda idempotency_key: None, lambda original_key: None, lambda row, key=None: None],
+)
+def test_a_name_that_does_not_say_whose_key_it_is_is_rejected(role: str, function: Callable[..., None]) -> None:
+    functions: dict[str, Any] = {"undo": lambda: None, role: function}
+
+    with pytest.raises(ToolDeclarationError, match=f"its {role} asks for .*'call_key' for .* call .*'undo_key' for"):
+        compensable(**functions).define(book_seat)
+
+
+def test_the_key_of_the_undo_alone_identifies_no_call() -> None:
+    with pytest.raises(ToolDeclarationError, match="add the parameter 'call_key'"):
+        compensable(undo=lambda undo_key: None).define(book_seat)
+
+
+async def test_an_argument_or_a_field_of_the_result_may_have_such_a_name() -> None:
+    got: list[object] = []
+    declared: Any = compensable(undo=lambda key, idempotency_key: got.extend([key, idempotency_key])).define(book_room)
+
+    await declared.undo(UNDO, Room(), Receipt())
+
+    assert got == ["brass", "echoed"]
+
+
+@pytest.mark.parametrize(
+    ("forward", "args", "result", "original"),
+    [(book_seat, Seat(), Seat(), CALL.step_key), (book_room, Room(), Receipt(), "iron")],
+)
+async def test_a_tool_keeps_the_names_of_its_provider(
+    forward: Callable[..., Any], args: Frozen, result: Frozen, original: str
+) -> None:
+    got: list[str] = []
+
+    @tool
+    def release(call_key: str, original_key: str, idempotency_key: str) -> None:
+        """Release a booking."""
+        got.extend([call_key, original_key, idempotency_key])
+
+    declared: Any = compensable(undo=release).define(forward)
+    await declared.undo(UNDO, args, result)
+
+    assert got == [CALL.step_key, original, UNDO.key]
