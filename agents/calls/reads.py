@@ -18,16 +18,8 @@ from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
-from countermand.saga.policy.ownership import (
-    Passage,
-    id_fields,
-    needed_by_owns,
-    owned_ids,
-    passages_of,
-    said_by_user,
-    sources_of,
-    used_ids,
-)
+from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
+from countermand.saga.policy.taint import Passage, passages_of, said_by_user, sources_of
 
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""

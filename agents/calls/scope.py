@@ -20,7 +20,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.calls import is_simulated
-from countermand.saga.policy.ownership import untrusted_values
+from countermand.saga.policy.taint import untrusted_values
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool, error_in
 

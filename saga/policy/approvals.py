@@ -1,4 +1,10 @@
-"""Approvals: a call waits until a person grants or refuses exactly this call, or the request expires."""
+"""Approvals: a call waits until a person grants or refuses exactly this call, or the request expires.
+
+Say step 3 of the saga ``s1`` needs an approval. The workflow opens the request ``s1:3``, sends a notification, and
+waits (``Approvals``). An operator lists the open requests (``pending_approvals``) and decides (``decide_approval``).
+The decision arrives as an update, with the digest of the call that the operator has reviewed, so it can't apply to
+other arguments. The first decision is final.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -32,7 +38,8 @@ if TYPE_CHECKING:
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
-_ALWAYS_ASKED = 20
+_NEWEST_ALWAYS_QUERIED = 20
+"""This many of the newest sagas are queried even without the memo: Temporal's list may not show a new memo yet."""
 
 _HAS_ASKED = "countermand.has_asked"
 """The memo key that marks a saga which has asked for an approval, so that listing need not query every saga."""
@@ -56,7 +63,7 @@ class ApprovalStatus(StrEnum):
 
 
 class ApprovalDecision(Frozen):
-    """A person's decision on a request. ``digest`` is that of the call they reviewed."""
+    """A person's decision on a request. ``digest`` is the digest of the call that they reviewed."""
 
     id: str
     digest: str
@@ -143,7 +150,7 @@ class Approvals:
             expires_in: After this time the request expires.
             stopped: Whether the saga is stopping, which withdraws the request.
             current: The values that the call would replace.
-            origins: Where its untrusted values come from.
+            origins: Where the call's untrusted values come from.
             requester: The account that can't grant the request, only refuse it.
             approval_id: For a call that becomes a step only after the decision; it begins with ``<saga id>:``.
         """
@@ -168,13 +175,16 @@ class Approvals:
             await notify(_notification(request), once_per=step.call.key)
             in_time = await wait_until(lambda: request.id in self._closed or stopped(), within=expires_in)
         except (Exception, asyncio.CancelledError):
-            # A late decision is rejected. Not in a ``finally``, which also runs outside the workflow when Python exits.
+            # Closing the request makes the saga reject a late decision. This is no ``finally``, because that would also
+            # run outside the workflow, when Python exits.
             self._close(request.id, ApprovalStatus.WITHDRAWN)
             raise
         return self._close(request.id, ApprovalStatus.WITHDRAWN if in_time else ApprovalStatus.EXPIRED)
 
     def _close(self, approval_id: str, undecided: ApprovalStatus) -> ClosedApproval:
-        return self._closed.setdefault(approval_id, ClosedApproval(id=approval_id, answer=undecided, at=workflow.now()))
+        """Return a request's decision. If no person has decided, close the request with the status ``undecided``."""
+        closed = ClosedApproval(id=approval_id, answer=undecided, at=workflow.now())
+        return self._closed.setdefault(approval_id, closed)
 
     def _approve(self, decision: ApprovalDecision) -> ClosedApproval:
         return self._decide(decision, ApprovalStatus.GRANTED)
@@ -183,6 +193,7 @@ class Approvals:
         return self._decide(decision, ApprovalStatus.REFUSED)
 
     def _decide(self, decision: ApprovalDecision, answer: ApprovalStatus) -> ClosedApproval:
+        """Record a person's decision, unless the request was decided before. Return the decision that counts."""
         closed = ClosedApproval(
             id=decision.id, answer=answer, by=decision.by, reason=decision.reason, at=workflow.now()
         )
@@ -195,16 +206,18 @@ class Approvals:
         self._check(decision, granted=False)
 
     def _check(self, decision: ApprovalDecision, *, granted: bool) -> None:
+        """Validate the update with a decision. Raising rejects the update, which then never enters the history."""
         request = self._requests.get(decision.id)
         if request is None:
             raise ApplicationError(f"unknown approval {decision.id!r}")
         if decision.digest != request.digest:
             raise ApplicationError(f"{decision.id}: the tool or the arguments differ from the call that was reviewed")
-        if granted and request.requester and may_be_same_person(decision.by, request.requester):
+        is_by_requester = request.requester and may_be_same_person(decision.by, request.requester)
+        if granted and is_by_requester:
             raise ApplicationError(f"{decision.id}: {decision.by} requested it, so another person must approve it")
         if not is_signed(decision.signed_content(granted=granted), decision.signature, self._approver):
             raise ApplicationError(f"{decision.id}: {NOT_SIGNED} 'countermand approvals'")
-        if (problem := _too_late(self._closed.get(decision.id))) is not None:
+        if problem := _why_too_late(self._closed.get(decision.id)):
             raise ApplicationError(problem)
 
     def _report(self) -> ApprovalsReport:
@@ -215,12 +228,19 @@ def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted
     """The rule by which a call needs an approval, or None. An unknown price is above every amount."""
     if tainted:
         return "taint"
-    when, _, amount = policy.approvals.get(tool.name, tool.approval).partition(" ")
-    if when == "above":
-        asks = price is None or price.amount > int(amount)
-    else:
-        asks = when == "always" or (when == "irreversible" and tool.effect is Effect.IRREVERSIBLE)
-    return f"approval.{when}" if asks else None
+    # The policy's setting replaces the tool's own. Both read "never", "always", "irreversible" or "above 20000".
+    setting = policy.approvals.get(tool.name, tool.approval)
+    when, _, amount = setting.partition(" ")
+    match when:
+        case "always":
+            needs_approval = True
+        case "irreversible":
+            needs_approval = tool.effect is Effect.IRREVERSIBLE
+        case "above":
+            needs_approval = price is None or price.amount > int(amount)
+        case _:
+            needs_approval = False
+    return f"approval.{when}" if needs_approval else None
 
 
 NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
@@ -233,10 +253,15 @@ def describe_undo(tool: AnyTool) -> str:
         return NO_UNDO
     if tool.undo is None:
         return "nothing: it only reads"
-    return (tool.undo.__doc__ or tool.undo_name or "").strip().partition("\n")[0]
+    description = tool.undo.__doc__ or tool.undo_name or ""
+    return description.strip().partition("\n")[0]
 
 
-def _too_late(closed: ClosedApproval | None) -> str | None:
+def _why_too_late(closed: ClosedApproval | None) -> str | None:
+    """Return the error for a decision on a request that has expired or was withdrawn; otherwise None.
+
+    A second decision on a decided request is no error. It gets the first decision.
+    """
     if closed is None or closed.answer in {ApprovalStatus.GRANTED, ApprovalStatus.REFUSED}:
         return None
     return f"{closed.id}: too late, it was {closed.answer} at {closed.at.isoformat(timespec='seconds')}"
@@ -248,16 +273,22 @@ async def pending_approvals(
     """The open requests of all running sagas, or an owner's, newest saga first. Skips sagas that don't answer."""
     # A turn's dry run has no SagaState, but may have to ask for a larger budget.
     query = "(SagaState = 'open' OR WorkflowType = 'GraphTurn') AND ExecutionStatus = 'Running'"
-    query += f" AND {owner_query(owner)}" if owner else ""
+    if owner:
+        query += f" AND {owner_query(owner)}"
     running = [execution async for execution in client.list_workflows(query)]
-    # The list may not show the memo of a new request yet.
+
     saga_ids = [
         saga.id
-        for place, saga in enumerate(running)
-        if place < _ALWAYS_ASKED or _HAS_ASKED in saga.raw_info.memo.fields
-    ][:limit]
-    reports = await bounded_gather(lambda saga_id: _read(client, saga_id), saga_ids)
-    return [request for report in reports if report is not None for request in report.pending]
+        for position, saga in enumerate(running)
+        if position < _NEWEST_ALWAYS_QUERIED or _HAS_ASKED in saga.raw_info.memo.fields
+    ]
+    reports = await bounded_gather(lambda saga_id: _query_approvals(client, saga_id), saga_ids[:limit])
+
+    requests: list[ApprovalRequest] = []
+    for report in reports:
+        if report is not None:
+            requests += report.pending
+    return requests
 
 
 async def decide_approval(
@@ -285,18 +316,26 @@ async def decide_approval(
         NotApprovable: The request is unknown or closed, or the call is not the one that was reviewed.
     """
     saga_id = approval_id.rpartition(":")[0]
-    report = await _read(client, saga_id) if saga_id else None
+    report = await _query_approvals(client, saga_id) if saga_id else None
     if report is None:
         raise NotApprovable(f"unknown approval {approval_id!r}: 'countermand approvals list' shows the open ones")
-    current = next((request.digest for request in report.pending if request.id == approval_id), "")
+
     closed = next((answer for answer in report.answered if answer.id == approval_id), None)
     if closed is not None:
-        if (problem := _too_late(closed)) is not None:
+        if problem := _why_too_late(closed):
             raise NotApprovable(problem)
         return closed
-    decision = ApprovalDecision(id=approval_id, digest=digest or current, by=by, reason=reason)
+
+    current_digest = next((request.digest for request in report.pending if request.id == approval_id), "")
+    decision = ApprovalDecision(id=approval_id, digest=digest or current_digest, by=by, reason=reason)
     if signer is not None:
-        decision = decision.model_copy(update={"signature": sign(decision.signed_content(granted=granted), signer)})
+        signature = sign(decision.signed_content(granted=granted), signer)
+        decision = decision.model_copy(update={"signature": signature})
+    return await _send_decision(client, saga_id, decision, granted=granted)
+
+
+async def _send_decision(client: Client, saga_id: str, decision: ApprovalDecision, *, granted: bool) -> ClosedApproval:
+    """Send a decision to its saga. Raises ``NotApprovable`` if the saga rejects the decision, or has ended."""
     update = client.get_workflow_handle(saga_id).execute_update(
         "countermand.approve" if granted else "countermand.refuse", decision, result_type=ClosedApproval
     )
@@ -305,18 +344,18 @@ async def decide_approval(
     except WorkflowUpdateFailedError as error:
         raise NotApprovable(str(error.cause)) from error
     if answered is None:
-        raise NotApprovable(f"{approval_id}: too late, its saga has ended")
+        raise NotApprovable(f"{decision.id}: too late, its saga has ended")
     return answered
 
 
-async def _read(client: Client, saga_id: str) -> ApprovalsReport | None:
+async def _query_approvals(client: Client, saga_id: str) -> ApprovalsReport | None:
     """A saga's requests; None if the saga does not exist, or no worker can answer."""
     try:
         return await client.get_workflow_handle(saga_id).query(
             "countermand.approvals", result_type=ApprovalsReport, rpc_timeout=QUERY_TIMEOUT
         )
     except WorkflowQueryFailedError:
-        # It is stuck, or no saga with approvals.
+        # The workflow is stuck, or is of a kind that has no approvals.
         return None
     except RPCError as error:
         if error.status in _NO_ANSWER:

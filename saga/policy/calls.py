@@ -19,6 +19,9 @@ from countermand.saga.model.wording import as_one_line, for_developer
 
 _SIMULATED = re.compile(r"\bplanned-\d+\b")
 _WRONG_FIELDS = {"missing", "extra_forbidden"}
+"""The types of pydantic's errors that concern which fields are given. No simulated value can be their cause."""
+
+_MAX_PROBLEMS_SHOWN = 8
 
 
 @dataclass(frozen=True)
@@ -30,10 +33,13 @@ class Caller:
 
 @dataclass(frozen=True)
 class Call:
-    """A call with valid arguments. It has a ``price`` only if a rule depends on that.
+    """A call with valid arguments.
 
-    With ``once_per``, it has the name of its ``action``, and is ``repeated`` if that is known to be done. ``current``
-    has the values of its object, for the person who approves it.
+    Attributes:
+        price: What the call costs; known only if a rule depends on that.
+        action: With ``once_per``, the name of the call's business action.
+        repeated: That action is known to be done already.
+        current: The values that the call would replace, for the person who approves it.
     """
 
     tool: AnyTool
@@ -84,9 +90,9 @@ class Admitted:
     """A call that is registered as a step, and so counts against limits, but may have to wait.
 
     Attributes:
-        awaits_approval: Whether it needs an approval that the journal does not have yet.
+        awaits_approval: Whether the step needs an approval that the journal does not have yet.
         consent: The answer, if it was given in advance or has arrived.
-        reservation: The step before it, which counts it against the tenant's daily limit.
+        reservation: The earlier step that counts this call against the tenant's daily limit.
     """
 
     call: Call
@@ -122,15 +128,21 @@ def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool =
 
 
 def stored_arguments(args: BaseModel) -> JsonObject:
-    """Convert arguments to JSON, and check that they load back unchanged. Raises ``PolicyRefused``."""
+    """Convert arguments to JSON, and check that they load back unchanged. Raises ``PolicyRefused``.
+
+    The policy judges the arguments as given, but the tool gets them as loaded from the history. A validator that
+    changes a value each time it runs would make the two differ.
+    """
     model = type(args)
     try:
         stored = dump_args(args)
         loaded = dict(iter(load(model, stored)))
     except Exception as error:
-        # As above, for its serializers too.
+        # A tool's serializers and validators may raise anything, which would roll back the whole saga.
         raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
-    if changed := [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]:
+
+    changed = [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]
+    if changed:
         detail = f"{model.__name__} changes it when saved as JSON and loaded: check its validators and serializers"
         raise PolicyRefused("schema", for_developer(f"{changed[0]} would reach the tool with another value", detail))
     return stored
@@ -138,8 +150,11 @@ def stored_arguments(args: BaseModel) -> JsonObject:
 
 def describe_invalid_arguments(error: ValidationError) -> str:
     """What is wrong with a call's arguments, field by field."""
-    fields = [f"{'.'.join(map(str, field['loc'])) or 'arguments'}: {field['msg']}" for field in error.errors()[:8]]
-    return "invalid arguments: " + "; ".join(fields)
+    problems: list[str] = []
+    for problem in error.errors()[:_MAX_PROBLEMS_SHOWN]:
+        path = ".".join(map(str, problem["loc"])) or "arguments"
+        problems.append(f"{path}: {problem['msg']}")
+    return "invalid arguments: " + "; ".join(problems)
 
 
 # The results that a dry run returns for calls that it does not make.
@@ -166,10 +181,11 @@ def rejects_only_simulated(error: ValidationError) -> bool:
 
 
 def _simulate(schema: JsonValue, text: str, definitions: JsonValue) -> JsonValue:
+    """Make up the simplest value that fits a JSON schema, with ``text`` for each string."""
     match schema:
         case {"$ref": str(reference)} if isinstance(definitions, dict):
             name = reference.rpartition("/")[2]
-            # Without the definition itself, so that a model that contains itself has an end.
+            # The definition itself is left out, or a model that contains itself would recurse forever.
             others = {other: part for other, part in definitions.items() if other != name}
             return _simulate(definitions.get(name), text, others)
         case {"anyOf": [first, *_]}:

@@ -1,4 +1,10 @@
-"""Daily limits: one workflow per tenant and day holds the reservations of all purchases, and counts model usage."""
+"""Daily limits: one workflow per tenant and day holds the reservations of all purchases, and counts model usage.
+
+Many sagas spend from one tenant's daily limit at once, so no saga can check it alone. Say the limit is 500 EUR, and two
+sagas each want to charge 300 EUR. Each first runs the step ``reserve_limit``, which sends its price to the tenant's
+``LimitsWorkflow``. That workflow handles one request at a time: it holds the first reservation, and refuses the second.
+If the first saga is rolled back, its reservation is undone like any other step, and the 300 EUR are free again.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -32,7 +38,7 @@ GRACE_PERIOD = timedelta(days=2)
 """How long after its end a day still accepts releases, and the reservations of calls that were approved late."""
 
 KEPT_BY_KEY = 2_000
-"""How many reservations a day carries into its next run, in one payload. Older ones are summed, and stay counted."""
+"""How many reservations a day carries into its next run, in one payload. Older reservations stay counted as totals."""
 
 
 class ReservationState(StrEnum):
@@ -72,7 +78,7 @@ class LimitsInput(Frozen):
 
     Attributes:
         summed: How many purchases are no longer kept by their keys.
-        summed_amounts: What these have cost, by currency.
+        summed_amounts: What those purchases have cost, by currency.
     """
 
     tenant: str = Field(pattern=ID_PATTERN)
@@ -84,13 +90,21 @@ class LimitsInput(Frozen):
 
     def carrying(self, reserved: Iterable[ReservationResult], used: Used) -> Self:
         """Return the input for continue-as-new. Reservations beyond the newest ``KEPT_BY_KEY`` are kept as totals."""
-        known = [entry for entry in reserved if entry.place is not ReservationState.FULL]
-        prices = [entry.price for entry in known[:-KEPT_BY_KEY] if entry.price]
+        # A reservation that was refused counts for nothing, so it is dropped.
+        entries = [entry for entry in reserved if entry.place is not ReservationState.FULL]
+        older = entries[:-KEPT_BY_KEY]
+        newest = entries[-KEPT_BY_KEY:]
+
+        summed = self.summed
         amounts = Counter(self.summed_amounts)
-        for price in prices:
-            amounts[price.currency] += price.amount
-        summed = {"summed": self.summed + len(prices), "summed_amounts": {**amounts}}
-        return self.model_copy(update={"reserved": (*known[-KEPT_BY_KEY:],), "used": used, **summed})
+        for entry in older:
+            # A released reservation has no price.
+            if entry.price:
+                summed += 1
+                amounts[entry.price.currency] += entry.price.amount
+
+        changes = {"reserved": tuple(newest), "used": used, "summed": summed, "summed_amounts": dict(amounts)}
+        return self.model_copy(update=changes)
 
 
 @workflow.defn(name="LimitsWorkflow")
@@ -102,14 +116,16 @@ class LimitsWorkflow:
         self._start = start
         self._reserved = {entry.key: entry for entry in start.reserved}
         self._used = start.used
-        # Of this run only, so that the state stays small: a call whose retry reaches the next run counts twice.
-        self._counted: set[str] = set()
+        # These keys are not carried into the next run, to keep its input small. A retry that reaches it counts twice.
+        self._counted_model_calls: set[str] = set()
         self._closes = datetime.combine(start.day, time(), UTC) + timedelta(days=1) + GRACE_PERIOD
 
     @workflow.run
     async def run(self, start: LimitsInput) -> None:
         """Run until ``GRACE_PERIOD`` after the end of the day."""
-        if await wait_until(workflow.info().is_continue_as_new_suggested, within=self._closes - workflow.now()):
+        time_left = self._closes - workflow.now()
+        history_is_long = await wait_until(workflow.info().is_continue_as_new_suggested, within=time_left)
+        if history_is_long:
             workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
 
     @workflow.update(name="countermand.reserve")
@@ -124,7 +140,10 @@ class LimitsWorkflow:
 
     @workflow.update(name="countermand.release")
     def release(self, key: str) -> ReservationResult | None:
-        """Release a reservation, and return its result from before. One with its key that arrives later is refused."""
+        """Release a reservation, and return its result from before.
+
+        The key is marked as released even if it is unknown, so a reservation that arrives after its undo is refused.
+        """
         before = self._reserved.get(key)
         self._reserved[key] = ReservationResult(key=key, place=ReservationState.RELEASED, reason="its saga was undone")
         return before
@@ -142,8 +161,8 @@ class LimitsWorkflow:
     @workflow.update(name="countermand.count_model_use")
     def count_model_use(self, call: ModelUse) -> Used:
         """Count a model call, and return the day's total."""
-        if call.key not in self._counted:
-            self._counted.add(call.key)
+        if call.key not in self._counted_model_calls:
+            self._counted_model_calls.add(call.key)
             self._used = self._used.plus(call.used)
         return self._used
 
@@ -160,12 +179,16 @@ class LimitsWorkflow:
     def _refusal(self, wanted: Reservation) -> str:
         """Why the limit does not allow the purchase; empty if it does."""
         held = self.held()
-        count, money, day = wanted.limit.count, wanted.limit.money, self._start.day.isoformat()
+        day = self._start.day.isoformat()
         if workflow.now() >= self._closes:
-            # Its reservations may be gone by now. An approval can come this late.
+            # An approval can come this late. The day's workflow may have ended, and its reservations with it.
             return f"the limit of {day}, which this purchase counts against, is closed: try again"
+
+        count = wanted.limit.count
         if count is not None and self._start.summed + len(held) >= count:
             return f"the limit of {count} purchases on {day} is reached; it resets at midnight UTC"
+
+        money = wanted.limit.money
         if money is None:
             return ""
         if wanted.price.currency != money.currency:
@@ -205,6 +228,7 @@ async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: s
 
 
 def _starting(start: LimitsInput, task_queue: str) -> Callable[[], WithStartWorkflowOperation[LimitsWorkflow, None]]:
+    """Return a factory of the operation that starts the day's workflow, unless that workflow is running."""
     return lambda: WithStartWorkflowOperation(
         LimitsWorkflow.run,
         start,
@@ -248,8 +272,11 @@ async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitRes
 
 
 async def _find_reservation(call: StepContext, args: ReserveLimit) -> Probed[LimitReserved]:
+    """The probe of ``reserve_limit``: whether the step's reservation is held."""
     reservation = await find_reservation(activity.client(), call.principal.tenant, args.day, call.step_key)
-    if args.spent or reservation is None or reservation.place is not ReservationState.HELD:
+    is_held = reservation is not None and reservation.place is ReservationState.HELD
+    # With ``spent``, the undo keeps the reservation on purpose, so the probe must not report it as left behind.
+    if args.spent or not is_held:
         return Probed(ProbeAnswer.NOT_LANDED)
     return Probed(ProbeAnswer.LANDED, LimitReserved(price=args.price))
 
@@ -284,7 +311,10 @@ class Reservations:
     """The steps with which one saga counts its purchases against its tenant's daily limit."""
 
     def __init__(self, saga: Executor, limit: Limit, spending: Spending) -> None:
-        self._saga, self._limit, self._spending = saga, limit, spending
+        self._saga = saga
+        self._limit = limit
+        self._spending = spending
+        # Each reservation, with the steps whose price it covers.
         self._covered: dict[Step, list[Step]] = {}
 
     def reservation_for(self, call: Call) -> Step | None:
@@ -292,12 +322,16 @@ class Reservations:
         if call.price is None or not self._limit.is_set:
             return None
         args = ReserveLimit(day=workflow.now().date(), price=call.price, limit=self._limit).model_dump(mode="json")
-        counted, purchase = not self._spending.adds_cost(call, call.price), purchase_of(call.tool, call.args)
+        is_already_counted = not self._spending.adds_cost(call, call.price)
+        purchase = purchase_of(call.tool, call.args)
+
         for reservation, steps in reversed(self._covered.items()):
-            if counted and any(expense.purchase == purchase for expense in self._spending.expenses(steps)):
-                # It may still be refused, if that call of the same purchase runs in parallel.
+            if is_already_counted and any(expense.purchase == purchase for expense in self._spending.expenses(steps)):
+                # A delivery shares its payment's reservation. It must wait for that reservation too, which may still
+                # be refused if the two calls run in parallel.
                 return reservation
             if reservation.args == args and self._is_unused(reservation):
+                # For example, a card was declined, and the same amount is now charged to another card.
                 return reservation
         return self._saga.register(reserve_limit, args, rule="limit.day")
 
@@ -306,20 +340,30 @@ class Reservations:
         self._covered.setdefault(reservation, []).append(step)
 
     async def release_unused(self) -> None:
-        """Give back what was reserved for calls that were refused, for example because a card was declined."""
-        while reservation := next(filter(self._is_unused, self._covered), None):
+        """Release what was reserved for calls that were refused, for example because a card was declined."""
+        # The search starts over each time, because parallel calls may change the reservations during the wait.
+        while reservation := self._first_unused():
             del self._covered[reservation]
             await self._saga.discard(reservation)
 
+    def _first_unused(self) -> Step | None:
+        return next(filter(self._is_unused, self._covered), None)
+
     def _is_unused(self, reservation: Step) -> bool:
-        held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
-        return held and all(step.outcome is Outcome.REFUSED or step.repeated for step in self._covered[reservation])
+        """Whether a reservation is held, although none of the calls that it covers has spent anything, or will."""
+        is_held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
+        if not is_held:
+            return False
+        return all(step.outcome is Outcome.REFUSED or step.repeated for step in self._covered[reservation])
 
     async def take(self, reservation: Step) -> None:
         """Run a reservation, unless it has run. Raises ``PolicyRefused`` if the limit is reached."""
+        # The saga's own unused reservations might otherwise fill the limit.
         await self.release_unused()
         self._saga.launch(reservation)
         try:
             await self._saga.finish(reservation)
         except ToolRefused as error:
-            raise PolicyRefused("limit.day", str(error).removeprefix(f"{reserve_limit.name}: ")) from error
+            # The model has not called this internal tool, so the reason does not name it.
+            reason = str(error).removeprefix(f"{reserve_limit.name}: ")
+            raise PolicyRefused("limit.day", reason) from error

@@ -1,18 +1,23 @@
 """The guard applies a saga's policy. It is the only code that turns a call into a step, for every entry point.
 
+A call passes three stages:
+
 ``prepare``  allowlist, schema and ownership; then the price, if a rule needs it, which takes an activity
 ``admit``    payment, limits, taint and approval rules; then the step is registered, and counts against limits
 ``run``      waits for the approval and the daily limit, makes the call, and remembers what it returned
 
-``admit`` is not a coroutine, so no parallel call can come between the check of a limit and its use.
+Say a saga may spend 100 EUR, and a model calls ``charge`` twice at once, for 60 EUR each. Both calls are prepared. The
+first is admitted, and counts from then on, so the second is refused although nothing has been charged yet. ``admit`` is
+not a coroutine, so no parallel call can come between the check of a limit and its use.
+
+docs/concepts/policy.md lists the rules.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import dataclass, field, replace
-from itertools import takewhile
+from dataclasses import replace
 from typing import Self
 
 from pydantic import BaseModel, JsonValue
@@ -45,9 +50,16 @@ from countermand.saga.policy.calls import (
 )
 from countermand.saga.policy.daily_limits import Reservations
 from countermand.saga.policy.limits import SessionState, Spending, check_complete, purchase_of
-from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids, passages_of
+from countermand.saga.policy.overlapping import OpenCall
+from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids
+from countermand.saga.policy.taint import Passage, passages_of
 
 _MAX_NAME = 80
+"""How much of a tool's name is kept. A model may make up a name of any length."""
+
+
+class Deferred(ToolRefused):
+    """A call will be sent again after its approval. It has not failed, so an irreversible call may come first."""
 
 
 class Guard:
@@ -67,7 +79,9 @@ class Guard:
     """
 
     def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
-        self.saga, self.policy, self.seen = saga, policy, earlier
+        self.saga = saga
+        self.policy = policy
+        self.seen = earlier
         if policy.four_eyes:
             saga.require_four_eyes()
         self.approvals = Approvals(saga.options.approver)
@@ -77,8 +91,13 @@ class Guard:
         self.follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
-        self._open: list[OpenCall] = []
-        self._day = Reservations(saga, policy.limits.day, self.spending)
+        self._open_calls: list[OpenCall] = []
+        self._reservations = Reservations(saga, policy.limits.day, self.spending)
+
+    @property
+    def is_dry_run(self) -> bool:
+        """Whether effects are only simulated."""
+        return self.simulated is not None
 
     def report(self) -> SagaReport:
         """The saga's ledger, with the calls that wait for a person."""
@@ -89,7 +108,7 @@ class Guard:
         return self.seen.merged(SessionState(spent=tuple(self.spending.expenses())))
 
     def for_dry_run(self) -> Self:
-        """Return a copy of the guard that accepts simulated results. What the copy reads stays out of this one."""
+        """Return a copy of the guard that accepts simulated results. What the copy reads does not taint the saga."""
         guard = copy(self)
         guard.simulated = [*(self.simulated or ())]
         return guard
@@ -98,8 +117,8 @@ class Guard:
         """Keep the saga's rules in force for a later release of its tools.
 
         Args:
-            policy: That release's. It has the rules for the tools that it has added.
-            new_names: The names of the tools that it has renamed, by their former names.
+            policy: The later release's policy, with the rules for the tools that the release has added.
+            new_names: The names of the tools that the release has renamed, by their former names.
         """
         self.policy = self.policy.renamed(new_names).extended(policy)
         self.spending.follow_release(self.policy.limits, new_names)
@@ -116,17 +135,22 @@ class Guard:
         with self.recording_refusal(tool, given, caller):
             allowed = self._allowed_tool(tool)
             if isinstance(args, dict) or not isinstance(args, allowed.args):
-                args = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
+                args = parse_arguments(allowed.args, given, dry_run=self.is_dry_run)
             call = Call(allowed, stored_arguments(args), caller)
+
             if self.policy.check_ownership:
-                self._check_ownership(call)
-                await check_owner(call, self.saga, self.seen.owned, dry_run=self.simulated is not None)
+                self._check_ids_were_returned(call)
+                await check_owner(call, self.saga, self.seen.owned, dry_run=self.is_dry_run)
+
             call = await self._with_action(call)
             if call.repeated:
                 return call
-            call = await self._priced(call)
-            is_shown = self.simulated is not None or self._approval_rule(call)
-            return await self._with_current(call) if call.tool.reads_first and is_shown else call
+
+            call = await self._with_price(call)
+            is_shown_to_person = self.is_dry_run or self._approval_rule(call) is not None
+            if call.tool.reads_first and is_shown_to_person:
+                return await self._with_current_values(call)
+            return call
 
     def judge(self, call: Call) -> str | None:
         """Return the rule by which a prepared call needs an approval, if any. Raises ``PolicyRefused``."""
@@ -135,15 +159,18 @@ class Guard:
         with self.recording_refusal(call.tool, call.args, call.caller):
             self._check_paid(call)
             self.spending.check(call)
+            # A call in the outbox is made only at the commit, which has the same check.
             if call.tool.effect is Effect.IRREVERSIBLE and not call.tool.outbox:
                 self._check_complete(call.tool.name)
         return self._approval_rule(call)
 
     def _check_complete(self, irreversible: str | None = None) -> None:
         """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
-        made = {tool for group in self.policy.all_or_none for tool in group if self.spending.steps(tool)}
-        planned = {call.tool.name for call in self.simulated or ()}
-        check_complete(self.policy, {*made, *planned, *self.spending.carried.tools}, irreversible)
+        in_effect = set(self.spending.carried.tools)
+        in_effect.update(call.tool.name for call in self.simulated or ())
+        for group in self.policy.all_or_none:
+            in_effect.update(tool for tool in group if self.spending.steps(tool))
+        check_complete(self.policy, in_effect, irreversible)
 
     def admit(self, call: Call, *, ask: str | None = None, consent: Consent | None = None) -> Admitted:
         """Judge a prepared call, and register it as a step.
@@ -157,26 +184,40 @@ class Guard:
             PolicyRefused: The call may not run.
             SagaFailed: The saga takes no further steps.
         """
-        judged = self.judge(call)
-        asks = ask or judged
-        # The audit log shows where the policy has lifted the approval that a tool declares.
-        lifted = call.tool.name in self.policy.approvals and approval_rule(call.tool, Policy(), None, tainted=False)
-        rule = asks or ("once_per" if call.repeated else "approval.lifted" if lifted else "allowlist")
-        reservation = self._day.reservation_for(call)
+        policys_rule = self.judge(call)
+        asking_rule = ask or policys_rule
+        needs_approval = asking_rule is not None
+        rule = asking_rule or self._allowing_rule(call)
+
+        # The reservation is a step too. It is registered first, so that it is undone after its purchase.
+        reservation = self._reservations.reservation_for(call)
         step = self.saga.register(
             call.tool,
             call.args,
             agent=call.caller.agent,
             rule=rule,
-            needs_approval=asks is not None,
+            needs_approval=needs_approval,
             action=call.action,
         )
         step.repeated = call.repeated
         self.spending.add(call, step)
         if reservation is not None:
-            self._day.assign(reservation, step)
-        self._add_verdict(call.tool.name, call.args, call.caller, "needs_approval" if asks else "allowed", rule)
-        return Admitted(call, step, awaits_approval=asks is not None, consent=consent, reservation=reservation)
+            self._reservations.assign(reservation, step)
+
+        ruling = "needs_approval" if needs_approval else "allowed"
+        self._add_verdict(call.tool.name, call.args, call.caller, ruling, rule)
+        return Admitted(call, step, awaits_approval=needs_approval, consent=consent, reservation=reservation)
+
+    def _allowing_rule(self, call: Call) -> str:
+        """Return the rule that the audit log names for a call that needs no approval."""
+        if call.repeated:
+            return "once_per"
+        if call.tool.name in self.policy.approvals:
+            # An auditor should see where the policy has lifted an approval that the tool itself declares.
+            tools_own_rule = approval_rule(call.tool, Policy(), None, tainted=False)
+            if tools_own_rule:
+                return "approval.lifted"
+        return "allowlist"
 
     async def clear(self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False) -> None:
         """Wait for a step's approval and for its share of the daily limit.
@@ -191,62 +232,62 @@ class Guard:
         """
         with self._refusing_step(admitted):
             if admitted.awaits_approval:
-                admitted.consent = admitted.consent or await self._ask(admitted, withdrawn)
+                if admitted.consent is None:
+                    admitted.consent = await self._ask(admitted, withdrawn)
                 self._apply_consent(admitted, admitted.consent)
             if admitted.reservation is not None:
-                await self._day.take(admitted.reservation)
+                await self._reservations.take(admitted.reservation)
 
     async def call(
         self, admit: Callable[[], Awaitable[Admitted]], withdrawn: Callable[[], bool] = lambda: False
     ) -> BaseModel:
         """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``."""
-        own, admitted = OpenCall(earlier=[*self._open]), None
-        for other in self._open:
-            other.later.append(own)
-        self._open.append(own)
+        open_call = OpenCall(earlier=[*self._open_calls])
+        for other in self._open_calls:
+            other.later.append(open_call)
+        self._open_calls.append(open_call)
+
+        admitted = None
         try:
+            # Preparing a call may take activities. Without the lock, a delivery could be admitted before its payment.
             async with self._admitting:
                 admitted = await admit()
-            own.step = admitted.step
+            open_call.step = admitted.step
             await self.clear(admitted, withdrawn=withdrawn)
-            if own.step.irreversible and not await own.others_succeed():
+            if admitted.step.irreversible and not await open_call.others_succeed():
+                # ``run`` makes no call for a refused step, and raises the refusal.
                 admitted.refuse(PARALLEL_FAILED)
             return await self.run(admitted, withdrawn)
         except Deferred:
-            own.deferred = True
+            open_call.deferred = True
             raise
         finally:
-            own.ended = True
-            self._open.remove(own)
+            open_call.ended = True
+            self._open_calls.remove(open_call)
             if admitted and admitted.step.is_waiting:
+                # Otherwise later effects would wait forever for this step to start.
                 admitted.refuse("not run, because its caller stopped waiting")
 
     async def run(self, admitted: Admitted, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
         """Wait for a step's approval, daily limit and predecessors, then make its call and return the result.
 
         Raises:
-            ToolRefused: It had no effect.
+            ToolRefused: The call had no effect.
             ToolUnavailable: A call that is allowed to fail could not be made.
             SagaFailed: The saga can only be rolled back now.
         """
         await self.clear(admitted)
-        step, payments = admitted.step, self._payments(admitted.call)
-        if any(payment.outcome is None for payment in payments):
-            # A payment that runs in parallel may still be refused.
-            await workflow.wait_condition(
-                lambda: all(payment.outcome or payment.queued for payment in payments if payment.no < step.no)
-            )
-        # Undos run in reverse order of the steps' numbers, so effects must start in that order.
-        ahead = [other for other in self.saga.steps[: step.no - 1] if other.is_waiting and other.tool.undo]
-        if ahead and step.tool.effect is not Effect.READ:
-            await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in ahead))
-            if step.irreversible and any(other.outcome is Outcome.REFUSED for other in ahead):
-                admitted.refuse(PARALLEL_FAILED)
+        await self._wait_for_payments(admitted)
+        await self._wait_for_earlier_effects(admitted, withdrawn)
         await self.saga.wait_for_undos()
+
         if withdrawn():
             admitted.refuse("cancelled by the client")
         with self._refusing_step(admitted):
-            self._check_paid(admitted.call, done=True)
+            # The payment may have been refused or undone since this call was admitted.
+            self._check_paid(admitted.call, must_be_done=True)
+
+        step = admitted.step
         self.saga.launch(step)
         try:
             return await self.saga.finish(step)
@@ -254,10 +295,34 @@ class Guard:
             # Also without a result: the text of a refusal comes from the provider, too.
             self.remember(admitted.call, step.result)
 
+    async def _wait_for_payments(self, admitted: Admitted) -> None:
+        """Wait for the outcome of the earlier steps that pay for a call. A parallel payment may still be refused."""
+        payments = self._payments(admitted.call)
+        if all(payment.outcome is not None for payment in payments):
+            return
+        earlier = [payment for payment in payments if payment.no < admitted.step.no]
+        await workflow.wait_condition(lambda: all(payment.outcome or payment.queued for payment in earlier))
+
+    async def _wait_for_earlier_effects(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> None:
+        """Hold an effect until each earlier step with an undo has started, or was refused.
+
+        Undos run in reverse order of the steps' numbers, so effects must start in that order. An earlier step may not
+        have started because it waits for an approval.
+        """
+        step = admitted.step
+        earlier_steps = self.saga.steps[: step.no - 1]
+        not_started = [other for other in earlier_steps if other.is_waiting and other.tool.undo]
+        if not not_started or step.tool.effect is Effect.READ:
+            return
+
+        await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in not_started))
+        if step.irreversible and any(other.outcome is Outcome.REFUSED for other in not_started):
+            admitted.refuse(PARALLEL_FAILED)
+
     async def commit(self) -> None:
         """Commit, without the unused share of the daily limit. Raises ``SagaFailed`` or ``PolicyRefused``."""
         self._check_complete()
-        await self._day.release_unused()
+        await self._reservations.release_unused()
         await self.saga.commit()
 
     def is_complete(self) -> bool:
@@ -270,13 +335,14 @@ class Guard:
 
     def remember(self, call: Call, result: JsonValue) -> None:
         """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
-        tool, seen = call.tool, self.seen
-        read = passages_of(tool, call.args, result, seen.passages, tainted=seen.tainted) if self.follows_values else ()
-        self.seen = seen.merged(
-            SessionState(
-                tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(read)
-            )
+        tool = call.tool
+        passages: list[Passage] = []
+        if self.follows_values:
+            passages = passages_of(tool, call.args, result, self.seen.passages, tainted=self.seen.tainted)
+        learned = SessionState(
+            tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)
         )
+        self.seen = self.seen.merged(learned)
 
     def simulate(self, call: Call, step_no: int) -> JsonValue:
         """Count a dry run's call as made, and return a made-up result for it."""
@@ -296,14 +362,16 @@ class Guard:
             name = tool if isinstance(tool, str) else tool.name
             verdict = self._add_verdict(name, args, caller, "refused", refusal.rule, reason=str(refusal))
             # A name that a model made up may contain personal data.
-            made_up = isinstance(tool, str) and name not in self._tools
+            is_made_up = isinstance(tool, str) and name not in self._tools
+            logged_name = "" if is_made_up else name
             self.saga.journal.record_verdict(
-                "" if made_up else name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
+                logged_name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
             )
             raise
 
     @contextmanager
     def _refusing_step(self, admitted: Admitted) -> Generator[None]:
+        """Like ``recording_refusal``, for a call that is a step already. The step is marked as refused, too."""
         call = admitted.call
         try:
             with self.recording_refusal(call.tool, call.args, call.caller, admitted.step.no):
@@ -313,16 +381,18 @@ class Guard:
             raise
 
     def _add_verdict(
-        self, tool: str, args: JsonValue, caller: Caller, decided: Ruling, rule: str, *, reason: str = ""
+        self, tool: str, args: JsonValue, caller: Caller, ruling: Ruling, rule: str, *, reason: str = ""
     ) -> Verdict:
         verdict = Verdict(
-            agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=decided, rule=rule, reason=reason
+            agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=ruling, rule=rule, reason=reason
         )
         self.verdicts.append(verdict)
         return verdict
 
     def _allowed_tool(self, tool: AnyTool | str) -> AnyTool:
-        name, known = (tool, self._tools.get(tool)) if isinstance(tool, str) else (tool.name, tool)
+        """Return the tool of a call, if the rule ``allowlist`` allows it. Raises ``PolicyRefused``."""
+        name = tool if isinstance(tool, str) else tool.name
+        known = self._tools.get(tool) if isinstance(tool, str) else tool
         if known is None:
             raise PolicyRefused("allowlist", f"unknown tool {name[:_MAX_NAME]!r}")
         if self.policy.tools is not None and name not in self.policy.tools:
@@ -330,49 +400,59 @@ class Guard:
         self.saga.check_served(known)
         return known
 
-    def _check_ownership(self, call: Call) -> None:
+    def _check_ids_were_returned(self, call: Call) -> None:
+        """Raise ``PolicyRefused`` if a call uses an id that no tool has returned in this session."""
         # A graph's process says which ids to check, whichever tools are registered with its worker.
-        returning = () if call.tool.dynamic else self._tools.values()
-        if foreign := foreign_id(call.tool, call.args, self.seen.owned, returning):
-            reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
-            if call.tool.dynamic:
-                reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
-            elif not call.caller.agent:
-                reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
-            raise PolicyRefused("ownership", reason)
+        returning_tools = () if call.tool.dynamic else self._tools.values()
+        foreign = foreign_id(call.tool, call.args, self.seen.owned, returning_tools)
+        if foreign is None:
+            return
+
+        reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
+        if call.tool.dynamic:
+            reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
+        elif not call.caller.agent:
+            reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
+        raise PolicyRefused("ownership", reason)
 
     def _approval_rule(self, call: Call) -> str | None:
         tainted = self.seen.taints(call.tool, call.args, self.policy)
         return approval_rule(call.tool, self.policy, call.price, tainted=tainted)
 
     async def _with_action(self, call: Call) -> Call:
-        """Look up a call's ``once_per`` action early, since a repeat needs no approval or budget. Its step rechecks."""
-        if not call.tool.once_per or self.simulated is not None:
+        """Add a call's ``once_per`` action, and whether that action was done before.
+
+        The action is looked up this early because a repeat needs no approval or budget. The step looks it up again.
+        """
+        if not call.tool.once_per or self.is_dry_run:
             return call
         try:
             earlier = await find_earlier(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
         except ToolRefused as error:
+            # If the look-up failed because the saga is stopping, that is the error to raise.
             self.saga.check_open()
             raise PolicyRefused("once_per", str(error)) from error
         return replace(call, action=earlier.name, repeated=earlier.state == "done")
 
-    async def _priced(self, call: Call) -> Call:
-        # Without a price, a rule by amount asks too. Whoever is asked sees the price.
+    async def _with_price(self, call: Call) -> Call:
+        """Add a call's price if a limit needs it, or if a person may have to approve the call and should see it."""
+        # While the price is unknown, ``_approval_rule`` also returns a rule such as "above 20000".
         if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
         try:
             return replace(call, price=await call_price(call.tool, call.args))
         except ToolRefused as error:
             self.saga.check_open()
-            if self.simulated is not None and is_simulated(call.args):
+            if self.is_dry_run and is_simulated(call.args):
                 # The price depends on the result of a call that was not made.
                 return call
             raise PolicyRefused("price", str(error)) from error
 
-    async def _with_current(self, call: Call) -> Call:
-        """Add the values that the call would replace. If they can't be read, its step says so later."""
+    async def _with_current_values(self, call: Call) -> Call:
+        """Add the values that a call would replace, for its approver. If the read fails, the step says so later."""
         if is_simulated(call.args):
             return call
+        # The call is no step yet, so the read gets a provisional step without a key.
         context = StepContext(
             saga_id=self.saga.id, step_no=len(self.saga.steps) + 1, key="", principal=self.saga.principal
         )
@@ -385,21 +465,37 @@ class Guard:
 
     def _payments(self, call: Call) -> list[Step]:
         """The steps that pay for a call, or may still do so."""
-        steps = self.spending.steps(call.tool.paid_by) if call.tool.paid_by else []
+        if not call.tool.paid_by:
+            return []
+        steps = self.spending.steps(call.tool.paid_by)
         return [step for step in steps if _pays(step, call) and step.compensation is Compensation.NONE]
 
-    def _check_paid(self, call: Call, *, done: bool = False) -> None:
+    def _check_paid(self, call: Call, *, must_be_done: bool = False) -> None:
+        """Raise ``PolicyRefused`` if a call's tool declares ``paid_by``, and its purchase has no payment.
+
+        When a call is admitted, a payment that is still under way is enough. Before the call is made, the payment
+        ``must_be_done``.
+        """
         tool = call.tool
         if tool.paid_by is None or call.repeated:
             return
         if (tool.paid_by, purchase_of(tool, call.args)) in self.spending.carried.calls:
+            # The payment was made by the stopped saga whose run this saga finishes.
             return
-        paid = any(step.outcome is Outcome.DONE or not done for step in self._payments(call))
-        if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):
-            raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
+
+        payments = self._payments(call)
+        if must_be_done:
+            payments = [step for step in payments if step.outcome is Outcome.DONE]
+        if payments:
+            return
+        if any(_pays(planned, call) for planned in self.simulated or ()):
+            return
+        raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
 
     async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> Consent:
-        step, user = admitted.step, self.saga.principal.user
+        """Request a person's approval of a step, and wait until the request is closed."""
+        step = admitted.step
+        user = self.saga.principal.user
         if self.policy.four_eyes and user is None:
             reason = "the policy needs an approver other than the user, but the user is unknown"
             raise PolicyRefused("four_eyes", for_developer(reason, "with four_eyes, pass a principal"))
@@ -415,14 +511,17 @@ class Guard:
         return closed.consent
 
     def _apply_consent(self, admitted: Admitted, consent: Consent) -> None:
-        step, granted = admitted.step, consent.answer in {"granted", "waived"}
+        """Record the answer to a request for approval. Raises ``PolicyRefused`` unless it lets the step run."""
+        step = admitted.step
+        granted = consent.answer in {"granted", "waived"}
         self.saga.journal.record_approval(step, granted=granted, by=consent.by, reason=consent.reason)
         self.saga.check_open()
         if not granted:
             answer = "expired" if consent.answer == "expired" else f"was {consent.answer}"
             why = f": {consent.reason}" if consent.reason else ""
             raise PolicyRefused(step.call.rule, f"the approval {answer}{why}")
-        # In the call's input as well, from which a recovery rebuilds the audit entries.
+
+        # The answer also goes into the activity's input, from which a recovery rebuilds the audit entries.
         step.call = step.call.model_copy(update={"rule": f"{step.call.rule}.{consent.answer}"})
         admitted.awaits_approval = False
 
@@ -430,38 +529,3 @@ class Guard:
 def _pays(payment: Step | Call, call: Call) -> bool:
     same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
     return payment.tool.name == call.tool.paid_by and same_purchase
-
-
-# Calls that a caller makes concurrently. An irreversible one runs only if the others succeed.
-#
-# The executor knows only the steps that run. Here a call counts from its arrival, also while it waits for its price or
-# its approval.
-
-
-class Deferred(ToolRefused):
-    """A call will be sent again after its approval. It has not failed, so an irreversible one may come first."""
-
-
-@dataclass(eq=False)
-class OpenCall:
-    """A call, with those that were open when it arrived, and those that arrived while it was open."""
-
-    earlier: list["OpenCall"]
-    later: list["OpenCall"] = field(default_factory=list)
-    step: Step | None = None
-    ended: bool = False
-    deferred: bool = False
-
-    async def others_succeed(self) -> bool:
-        """Wait for the overlapping calls, and return whether all of them succeeded or were queued."""
-        await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
-        return all(call.step and (call.step.queued or call.step.outcome is Outcome.DONE) for call in self._awaited())
-
-    def _awaited(self) -> list["OpenCall"]:
-        """Return the overlapping calls to wait for, leaving out those that wait for this one.
-
-        These are later irreversible calls, and all calls from the first one that an irreversible call pays for.
-        """
-        pivots = {call: call.step.tool.name for call in (self, *self.later) if call.step and call.step.irreversible}
-        independent = takewhile(lambda call: not call.step or call.step.tool.paid_by not in pivots.values(), self.later)
-        return [call for call in (*self.earlier, *(c for c in independent if c not in pivots)) if not call.deferred]

@@ -1,6 +1,15 @@
-"""Limits on calls and on money, where several tools may serve one purchase."""
+"""Limits on calls and on money, where several tools may serve one purchase.
+
+Say ``charge`` takes 80 EUR for the quote q1, and ``provision`` then delivers q1. Both calls have the price of 80 EUR,
+so that an order which is too expensive to pay for is not delivered either. But the saga has spent 80 EUR, not 160. So
+limits count *purchases*: of the tools that serve q1, only the tool that spent most counts. A second ``charge`` for q1
+would take more money, so it does count.
+
+The module also has the rule ``incomplete``, and the state that a session passes from one saga to the next.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
 from pydantic import Field
 
@@ -13,10 +22,10 @@ from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
 from countermand.saga.model.usage import Used
 from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.calls import Call
-from countermand.saga.policy.ownership import Passage, names_target, newest, untrusted_values
+from countermand.saga.policy.taint import Passage, names_target, newest, untrusted_values
 
 MAX_OWNED = 1_000
-"""The number of ids that a session keeps, the newest ones: its state has to fit into a payload."""
+"""How many of its newest ids a session keeps. The session's state has to fit into a payload."""
 
 
 class Expense(Money):
@@ -27,7 +36,7 @@ class Expense(Money):
     key: str = ""
 
     def renamed(self, new_names: Mapping[str, str]) -> "Expense":
-        """Return it with its tool's current name."""
+        """Return the expense with its tool's current name."""
         return self.model_copy(update={"tool": new_names.get(self.tool, self.tool)})
 
 
@@ -37,24 +46,37 @@ def purchase_of(tool: AnyTool, args: JsonObject) -> str:
 
 
 def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
-    """The expenses that count against limits.
+    """Return the expenses that count against limits.
 
-    A purchase is paid for once, although both its payment and its delivery have its price: of the tools that serve it,
-    only the one that spent most counts, with all its calls.
+    A purchase is paid for once, although both its payment and its delivery have its price. So of the tools that serve
+    a purchase, only the tool that spent most counts, with all its calls.
     """
-    purchases: dict[tuple[str, str], dict[str, list[Expense]]] = {}
+    by_purchase: dict[tuple[str, str], list[Expense]] = {}
     for number, expense in enumerate(expenses):
-        purchase = (expense.purchase or f"#{number}", expense.currency)
-        purchases.setdefault(purchase, {}).setdefault(expense.tool, []).append(expense)
-    return [expense for by_tool in purchases.values() for expense in max(by_tool.values(), key=_total)]
+        # A call that names no purchase is a purchase of its own.
+        purchase = expense.purchase or f"#{number}"
+        by_purchase.setdefault((purchase, expense.currency), []).append(expense)
+
+    counted: list[Expense] = []
+    for of_purchase in by_purchase.values():
+        counted += _of_tool_that_spent_most(of_purchase)
+    return counted
+
+
+def _of_tool_that_spent_most(expenses: list[Expense]) -> list[Expense]:
+    """Return the expenses of the tool with the highest total. In a tie, the tool with more calls counts."""
+    by_tool: dict[str, list[Expense]] = {}
+    for expense in expenses:
+        by_tool.setdefault(expense.tool, []).append(expense)
+    return max(by_tool.values(), key=lambda of_tool: (sum(expense.amount for expense in of_tool), len(of_tool)))
 
 
 class Carried(Frozen):
-    """What counts of a saga that stopped after its pivot. It counts in the saga that finishes its run, too.
+    """The calls of a saga that stopped after its pivot. They also count in the later saga that finishes the same run.
 
     Attributes:
         calls: The tool and the purchase of each call.
-        spent: Their prices.
+        spent: The prices of those calls.
     """
 
     calls: tuple[tuple[str, str], ...] = ()
@@ -66,9 +88,17 @@ class Carried(Frozen):
         return [tool for tool, _ in self.calls]
 
     def renamed(self, new_names: Mapping[str, str]) -> "Carried":
-        """Return it with the current names of its tools."""
+        """Return the same calls under the current names of their tools."""
         calls = tuple((new_names.get(tool, tool), purchase) for tool, purchase in self.calls)
         return Carried(calls=calls, spent=tuple(expense.renamed(new_names) for expense in self.spent))
+
+
+@dataclass
+class _CountedCall:
+    """A step as limits count it. ``tool`` is the current name of its tool, which a later release may change."""
+
+    tool: str
+    expense: Expense | None
 
 
 class Spending:
@@ -80,96 +110,151 @@ class Spending:
     """
 
     def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
-        self._limits, self.earlier, self.carried = limits, earlier, Carried()
-        self._expenses: dict[Step, Expense | None] = {}
-        self._tool_names: dict[Step, str] = {}
+        self.earlier = earlier
+        self.carried = Carried()
+        self._limits = limits
+        self._calls: dict[Step, _CountedCall] = {}
 
     def add(self, call: Call, step: Step) -> None:
         """Count a call."""
-        self._expenses[step] = _expense(call, call.price, step.call.step_key) if call.price else None
-        self._tool_names[step] = step.tool.name
+        expense = _expense(call, call.price, step.call.step_key) if call.price else None
+        self._calls[step] = _CountedCall(step.tool.name, expense)
 
     def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
         self._limits = limits
         self.carried = self.carried.renamed(new_names)
-        for step, name in self._tool_names.items():
-            self._tool_names[step] = new_names.get(name, name)
-            if expense := self._expenses[step]:
-                self._expenses[step] = expense.renamed(new_names)
+        for call in self._calls.values():
+            call.tool = new_names.get(call.tool, call.tool)
+            if call.expense:
+                call.expense = call.expense.renamed(new_names)
 
     def steps(self, tool: str, agent: str | None = None) -> list[Step]:
-        """Return a tool's steps that count against limits: those of all callers, or of one agent."""
-        of_tool = [step for step, name in self._tool_names.items() if name == tool and _counts(step)]
-        return [step for step in of_tool if agent in {None, step.call.agent}]
+        """Return a tool's steps that count against limits: the steps of all callers, or of one agent."""
+        of_tool = [step for step, call in self._calls.items() if call.tool == tool and _counts(step)]
+        if agent is None:
+            return of_tool
+        return [step for step in of_tool if step.call.agent == agent]
 
     def expenses(self, steps: Iterable[Step] | None = None) -> list[Expense]:
         """The expenses that count, of these steps or of the whole saga."""
-        chosen = self._expenses if steps is None else steps
-        return [expense for step in chosen if (expense := self._expenses[step]) and _counts(step)]
+        if steps is None:
+            steps = self._calls.keys()
+        expenses: list[Expense] = []
+        for step in steps:
+            expense = self._calls[step].expense
+            if expense and _counts(step):
+                expenses.append(expense)
+        return expenses
 
     def to_carry(self) -> Carried:
-        """The calls and expenses that count, for a saga that finishes this one's run."""
-        calls = ((name, purchase_of(step.tool, step.args)) for step, name in self._tool_names.items() if _counts(step))
+        """The calls and expenses that count, for a later saga that finishes this saga's run."""
+        calls = [(call.tool, purchase_of(step.tool, step.args)) for step, call in self._calls.items() if _counts(step)]
         return Carried(calls=tuple(calls), spent=tuple(self.expenses()))
 
     def needs_price(self, call: Call) -> bool:
         """Whether a limit depends on what a call costs."""
-        return self._limits.bounds_purchases or any(limit.money for _, limit in self._tool_limits(call))
+        if self._limits.bounds_purchases:
+            return True
+        return any(limit.money for _, limit in self._tool_limits(call))
 
     def adds_cost(self, call: Call, price: Money) -> bool:
-        """Whether a call increases what the saga costs; not if its purchase is already counted."""
+        """Whether a call increases what the saga costs. The delivery of a purchase that is paid for does not."""
         before = self.expenses()
-        return purchases_in([*before, _expense(call, price)]) != purchases_in(before)
+        after = [*before, _expense(call, price)]
+        return purchases_in(after) != purchases_in(before)
 
     def check(self, call: Call) -> None:
         """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
-        tool = call.tool
-        if tool.effect is not Effect.READ and tool.price is None and not tool.free and self.needs_price(call):
-            reason = f"a limit applies, but {tool.name} has no cost"
-            raise PolicyRefused("price", for_developer(reason, 'declare a Cost, or "free"'))
-        limited = self._limits.agents_of(tool.name)
-        if limited and call.caller.agent not in limited:
-            raise PolicyRefused("limit.agent", f"only these agents have a limit for {tool.name}: {', '.join(limited)}")
+        self._check_declares_cost(call)
+        self._check_agent(call)
+
         expense = _expense(call, call.price) if call.price else None
         for agent, limit in self._tool_limits(call):
-            steps, before = (
-                self.steps(tool.name, agent),
-                [each for each in self.carried.spent if each.tool == tool.name],
-            )
-            if limit.count is not None and len(steps) + self.carried.tools.count(tool.name) >= limit.count:
-                raise PolicyRefused("limit.tool", f"{tool.name} may be called {limit.count} times in a transaction")
-            if expense is not None:
-                _check_purchase("tool", Limit(money=limit.money), [*before, *self.expenses(steps)], expense)
+            self._check_tool_limit(call.tool.name, agent, limit, expense)
         if expense is not None:
             _check_purchase("saga", self._limits.saga, [*self.carried.spent, *self.expenses()], expense)
             _check_purchase("session", self._limits.session, [*self.earlier, *self.expenses()], expense)
 
+    def _check_declares_cost(self, call: Call) -> None:
+        """Refuse an effect that is under a limit but declares no cost. It could spend money that is never counted."""
+        tool = call.tool
+        declares_cost = tool.price is not None or tool.free
+        if tool.effect is Effect.READ or declares_cost:
+            return
+        if self.needs_price(call):
+            reason = f"a limit applies, but {tool.name} has no cost"
+            raise PolicyRefused("price", for_developer(reason, 'declare a Cost, or "free"'))
+
+    def _check_agent(self, call: Call) -> None:
+        """Refuse a tool that has limits only for other agents, so that a misspelled agent's name lifts no limit."""
+        tool = call.tool.name
+        agents = self._limits.agents_of(tool)
+        if agents and call.caller.agent not in agents:
+            raise PolicyRefused("limit.agent", f"only these agents have a limit for {tool}: {', '.join(agents)}")
+
+    def _check_tool_limit(self, tool: str, agent: str | None, limit: Limit, expense: Expense | None) -> None:
+        """Refuse one more call of a tool if it exceeds ``limit``, which counts the calls of ``agent``, or of all."""
+        steps = self.steps(tool, agent)
+        calls_so_far = len(steps) + self.carried.tools.count(tool)
+        if limit.count is not None and calls_so_far >= limit.count:
+            raise PolicyRefused("limit.tool", f"{tool} may be called {limit.count} times in a transaction")
+        if expense is None:
+            return
+
+        carried = [earlier for earlier in self.carried.spent if earlier.tool == tool]
+        # Only the money is left to check: a tool's count is a number of calls, not of purchases.
+        _check_purchase("tool", Limit(money=limit.money), [*carried, *self.expenses(steps)], expense)
+
     def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:
-        """The limits of a call's tool, each with the agent whose calls it counts."""
-        own = self._limits.agents.get(call.caller.agent or "", {})
-        tables = ((None, self._limits.tools), (call.caller.agent, own))
-        return [(agent, limits[call.tool.name]) for agent, limits in tables if call.tool.name in limits]
+        """The limits of a call's tool, each with the agent whose calls it counts; None stands for all callers."""
+        tool = call.tool.name
+        agent = call.caller.agent
+        agents_limits = self._limits.agents.get(agent or "", {})
+
+        limits: list[tuple[str | None, Limit]] = []
+        if tool in self._limits.tools:
+            limits.append((None, self._limits.tools[tool]))
+        if tool in agents_limits:
+            limits.append((agent, agents_limits[tool]))
+        return limits
 
 
 def check_session(limit: Limit, others: Sequence[Expense], own: Sequence[Expense]) -> None:
-    """Raise ``PolicyRefused`` if a saga's ``own`` expenses exceed what the ``others`` leave of a session's limit."""
+    """Raise ``PolicyRefused`` if a saga's ``own`` expenses exceed what the ``others`` leave of a session's limit.
+
+    Runs that overlap on one thread learn of each other's expenses only when they end, so they are checked again then.
+    """
     for number, expense in enumerate(own):
         _check_purchase("session", limit, [*others, *own[:number]], expense)
 
 
 def _check_purchase(scope: str, limit: Limit, earlier: list[Expense], price: Expense) -> None:
-    rule, before, after = f"limit.{scope}", purchases_in(earlier), purchases_in([*earlier, price])
-    if limit.count is not None and len(after) > max(limit.count, len(before)):
+    """Raise ``PolicyRefused`` if one more expense, after the ``earlier`` ones, exceeds the limit of a scope.
+
+    An expense that adds nothing passes even if the limit is exceeded already: say, the delivery of a paid purchase.
+    """
+    rule = f"limit.{scope}"
+    before = purchases_in(earlier)
+    after = purchases_in([*earlier, price])
+
+    adds_purchase = len(after) > len(before)
+    if limit.count is not None and adds_purchase and len(after) > limit.count:
         raise PolicyRefused(rule, f"the limit of {limit.count} purchases per {scope} is reached")
+
     if limit.money is None:
         return
     if price.currency != limit.money.currency:
         raise PolicyRefused(rule, f"a price of {price} can't be compared with the limit of {limit.money} per {scope}")
-    spent, total = (sum(cost.amount for cost in costs if cost.currency == price.currency) for costs in (before, after))
-    if total > max(limit.money.amount, spent):
-        left = Money(amount=max(0, limit.money.amount - spent), currency=price.currency)
+    spent_before = _amount_in(price.currency, before)
+    spent_after = _amount_in(price.currency, after)
+    if spent_after > spent_before and spent_after > limit.money.amount:
+        left = Money(amount=max(0, limit.money.amount - spent_before), currency=price.currency)
         raise PolicyRefused(rule, f"it costs {price}, but the limit per {scope} leaves {left}")
+
+
+def _amount_in(currency: str, expenses: list[Expense]) -> int:
+    return sum(expense.amount for expense in expenses if expense.currency == currency)
 
 
 def _expense(call: Call, price: Money, key: str = "") -> Expense:
@@ -178,19 +263,19 @@ def _expense(call: Call, price: Money, key: str = "") -> Expense:
 
 
 def _counts(step: Step) -> bool:
+    """Whether a step counts against limits: unless it certainly has no effect. So a step in doubt keeps counting."""
     undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
     return step.outcome is not Outcome.REFUSED and not undone and not step.repeated
-
-
-def _total(expenses: list[Expense]) -> tuple[int, int]:
-    return sum(expense.amount for expense in expenses), len(expenses)
 
 
 # The rule ``incomplete``: nothing becomes final while only a part of the work that belongs together is done.
 
 
 def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str | None = None) -> None:
-    """Check ``all_or_none`` before a commit or an irreversible call. Such a call needs its group's earlier tools.
+    """Check ``all_or_none`` before a commit, or before a call of the tool ``irreversible``.
+
+    Take the group ``("charge", "provision", "send_invoice")``. Once any of its tools is in effect, a commit needs all
+    three. A call of the irreversible ``send_invoice`` needs the two tools that come before it.
 
     Raises:
         PolicyRefused: A group of ``all_or_none`` is begun, and lacks a call.
@@ -198,8 +283,10 @@ def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str
     for group in policy.all_or_none:
         if irreversible in group:
             needed = group[: group.index(irreversible)]
+        elif any(tool in in_effect for tool in group):
+            needed = group
         else:
-            needed = group if any(tool in in_effect for tool in group) else ()
+            continue
         if missing := [tool for tool in needed if tool not in in_effect]:
             raise PolicyRefused("incomplete", f"the task is not complete: first call {', then '.join(missing)}")
 
@@ -228,15 +315,16 @@ class SessionState(Frozen):
 
     def merged(self, later: "SessionState") -> "SessionState":
         """Return the union of two states, with the more recent budget usage."""
-        furthest = max(self, later, key=lambda state: (state.budget_extensions, state.budget_used.tokens))
-        # Not by sets: the result of a workflow must not depend on hashes.
+        # An extension restarts the count of tokens, so more extensions mean more recent.
+        most_recent = max(self, later, key=lambda state: (state.budget_extensions, state.budget_used.tokens))
+        # Duplicates are removed with dicts, not sets: the result of a workflow must not depend on hashes.
         return SessionState(
             spent=tuple(dict.fromkeys((*self.spent, *later.spent))),
             tainted=self.tainted or later.tainted,
             owned=tuple(dict.fromkeys((*self.owned, *later.owned)))[-MAX_OWNED:],
             passages=newest((*self.passages, *later.passages)) if later.passages else self.passages,
-            budget_used=furthest.budget_used,
-            budget_extensions=furthest.budget_extensions,
+            budget_used=most_recent.budget_used,
+            budget_extensions=most_recent.budget_extensions,
         )
 
     def untrusted_values(self, tool: AnyTool, args: JsonObject) -> tuple[str, ...]:
@@ -245,6 +333,9 @@ class SessionState(Frozen):
 
     def taints(self, tool: AnyTool, args: JsonObject, policy: Policy) -> bool:
         """Whether a call needs an approval because of what the session has read."""
-        if tool.effect is not Effect.READ and (policy.taint == "strict" or not names_target(tool, args)):
-            return self.tainted
+        if tool.effect is not Effect.READ:
+            # Without a sensitive value to trace, nothing shows that the user wanted this effect.
+            is_judged_by_values = policy.taint != "strict" and names_target(tool, args)
+            if not is_judged_by_values:
+                return self.tainted
         return bool(self.untrusted_values(tool, args))
