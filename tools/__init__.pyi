@@ -13,5 +13,6 @@ from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
 from countermand.saga.model.types import Snapshot as Snapshot
 from countermand.tools.decorator import Decorator as Decorator
+from countermand.tools.decorator import EffectOptions as EffectOptions
 from countermand.tools.langchain.results import ExternalResult as ExternalResult
 from countermand.tools.langchain.saga_tool import SagaTool as SagaTool

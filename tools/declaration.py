@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Sequence, Sized
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime, time
 from decimal import Decimal
 from types import NoneType
@@ -29,7 +29,7 @@ from countermand.saga.model.types import (
     Undone,
 )
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
-from countermand.tools.errors import ErrorRules, Refusals
+from countermand.tools.errors import ErrorRules
 from countermand.tools.functions import (
     CALL_KEY,
     UNDO_KEY,
@@ -41,6 +41,7 @@ from countermand.tools.functions import (
     field_of,
     values_for,
 )
+from countermand.tools.refusals import Refusals
 from countermand.tools.restoring import Access, lock_of, with_guarded_undo, with_restore
 from countermand.tools.results import Results, failure_in, finished, held_result
 
@@ -79,7 +80,7 @@ def with_options(
 def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, options: ToolOptions) -> None:
     name = f"tool {tool.name!r}"
     if unknown := options.keys() - ToolOptions.__optional_keys__:
-        raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see Cost, Guarantees and ToolOptions")
+        raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see ToolOptions and EffectOptions")
     if tool.effect is Effect.COMPENSABLE and tool.undo is None:
         raise ToolDeclarationError(
             f"{name} is compensable but has no compensation: pass undo=, or declare it as a read"
@@ -227,10 +228,9 @@ class Declaration:
     probe: Function | None = None
     guarantees: Guarantees | None = None
     cost: Cost | Literal["free"] | None = None
-    refusals: Refusals | None = None
+    refusals: Refusals = field(default_factory=Refusals)
     interrupts_first: bool = False
     alternatives: Collection[str] = ()
-    refused_if: Callable[[Any], object] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
     access: Access | None = None
@@ -244,7 +244,7 @@ class Declaration:
     def error_rules(self, already_handled: BaseException | None = None) -> ErrorRules:
         """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
         return ErrorRules(
-            refusals=self.refusals,
+            refusals=self.refusals.errors,
             guarantees=self.guarantees or Guarantees(),
             is_read=self.effect is Effect.READ,
             has_probe=self.can_look_up,
@@ -272,9 +272,8 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         raise ToolDeclarationError(
             f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"
         )
-    for option, function in (("refused_if", declared.refused_if), ("record", declared.record)):
-        if inspect.iscoroutinefunction(function):
-            raise ToolDeclarationError(f"tool {bare.name!r}: {option} is async: pass a plain function of the result")
+    if inspect.iscoroutinefunction(declared.record):
+        raise ToolDeclarationError(f"tool {bare.name!r}: record is async: pass a plain function of the result")
     if declared.undo is not None:
         offered_to_undo = {*offered, UNDO_KEY, "result", *results.fields}
         check_names_of_keys(declared.undo, offered_to_undo, role=f"tool {bare.name!r}: its undo")

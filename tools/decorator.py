@@ -17,8 +17,8 @@ from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
-from countermand.tools.errors import Refusals
 from countermand.tools.functions import Function, call_tool_function, hints_of
+from countermand.tools.refusals import Refusals, ResultCheck
 from countermand.tools.restoring import Access
 from countermand.tools.results import Results, finished, result_type
 
@@ -28,6 +28,55 @@ if TYPE_CHECKING:
     from countermand.tools.langchain.saga_tool import SagaTool
 
 _Typed = Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending]
+
+
+class EffectOptions(ToolOptions, total=False):
+    """The keyword arguments that ``compensable``, ``restorable`` and ``irreversible`` accept, besides ``ToolOptions``.
+
+    Attributes:
+        guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
+            ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
+        cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
+        refusals: What means "no effect", besides ``ToolRefused``: exception classes, and functions that take a result.
+            An error of such a class is a refusal, unless it carries an HTTP status of 500 or more. A ``ToolException``
+            is judged by its cause. One without a cause is presumed to be a refusal, except with ``refusals=()`` or from
+            an MCP tool; an undo by key runs all the same. A result is a refusal if a function returns True for it, and
+            otherwise a success. Without any function, the outcome of a result that looks like an error is unknown.
+        interrupts_first: The tool has no effect before its last ``interrupt()``. Without this, a call that interrupts
+            its graph is in doubt: LangGraph would run it again from its start.
+        alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
+            replace it, such as ``["hotel"]``. By default only the same arguments do, or valid ones after invalid ones.
+
+    Example::
+
+        @compensable(undo=lambda result: airline.cancel(result), refusals=[LookupError, lambda result: result is None])
+        def book_seat(seat: str) -> str | None:
+            return airline.book(seat)
+    """
+
+    guarantees: Guarantees | None
+    cost: Cost | Literal["free"] | None
+    refusals: Collection[type[Exception] | ResultCheck] | None
+    interrupts_first: bool
+    alternatives: Collection[str]
+
+
+def _declaration(effect: Effect, options: EffectOptions) -> Declaration:
+    """Make a declaration of the shared options. Each decorator then adds its own."""
+    # A misspelled option is among these, so that it is rejected with the name of its tool.
+    others = {name: value for name, value in options.items() if name not in _ONLY_FOR_EFFECTS}
+    return Declaration(
+        effect=effect,
+        options=cast("ToolOptions", others),
+        guarantees=options.get("guarantees"),
+        cost=options.get("cost"),
+        refusals=Refusals.of(options.get("refusals")),
+        interrupts_first=options.get("interrupts_first", False),
+        alternatives=options.get("alternatives", ()),
+    )
+
+
+_ONLY_FOR_EFFECTS = EffectOptions.__optional_keys__ - ToolOptions.__optional_keys__
 
 
 class Decorator:
@@ -84,7 +133,7 @@ class Decorator:
                 if meaning.retry_after is not None or declared.error_rules(already_handled).advice(error):
                     raise ApplicationError(str(meaning), next_retry_delay=meaning.retry_after) from error
                 raise
-            if declared.refused_if and declared.refused_if(returned):
+            if declared.refusals.include_result(returned):
                 raise ToolRefused(str(returned))
             return returned
 
@@ -101,14 +150,8 @@ def compensable(
     probe: Function | None = None,
     read: "Function | BaseTool | None" = None,
     fields: Collection[str] | None = None,
-    guarantees: Guarantees | None = None,
-    cost: Cost | Literal["free"] | None = None,
-    refusals: Refusals | None = None,
-    interrupts_first: bool = False,
-    alternatives: Collection[str] = (),
-    refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
-    **options: Unpack[ToolOptions],
+    **options: Unpack[EffectOptions],
 ) -> Decorator:
     """Declare a tool whose effect can be undone.
 
@@ -128,20 +171,8 @@ def compensable(
         read: Returns the object that the call has created, or None if it is gone; with parameters like the undo's. The
             undo then runs only if nobody has changed that object since the call. Otherwise it is a conflict.
         fields: The fields of that object that are compared; by default all.
-        guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
-            ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
-        cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
-        refusals: The errors that mean "no effect", besides ``ToolRefused``, unless they carry an HTTP status of 500 or
-            more. A ``ToolException`` is judged by its cause. One without a cause is presumed to be a refusal, except
-            with ``refusals=()`` or from an MCP tool; an undo by key runs all the same.
-        interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
-            graph is in doubt: LangGraph would run it again from its start.
-        alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
-            replace it, such as ``["hotel"]``. By default only the same arguments do, or valid ones after invalid ones.
-        refused_if: Returns True for a result that means "no effect"; any other result is a success. Without this, the
-            outcome of a result that looks like an error is unknown.
         record: Picks what the saga keeps of a result: what the undo gets, and also a run that is resumed.
-        options: See ``ToolOptions``.
+        options: See ``EffectOptions`` and ``ToolOptions``.
 
     Returns:
         A decorator. Put it above ``@tool``.
@@ -157,22 +188,9 @@ def compensable(
     """
     if fields is not None and read is None:
         raise ToolDeclarationError("fields= names the fields of what read= returns: pass read= too")
-    return Decorator(
-        Declaration(
-            effect=Effect.COMPENSABLE,
-            options=options,
-            undo=_as_function(undo),
-            probe=probe,
-            guarantees=guarantees,
-            cost=cost,
-            refusals=refusals,
-            interrupts_first=interrupts_first,
-            alternatives=alternatives,
-            refused_if=refused_if,
-            record=record,
-            access=None if read is None else Access(read=_as_reader(read), fields=fields),
-        )
-    )
+    access = None if read is None else Access(read=_as_reader(read), fields=fields)
+    declared = _declaration(Effect.COMPENSABLE, options)
+    return Decorator(replace(declared, undo=_as_function(undo), probe=probe, record=record, access=access))
 
 
 def restorable(
@@ -184,15 +202,9 @@ def restorable(
     deletes: bool = False,
     sets: Function | None = None,
     version: str | None = None,
-    guarantees: Guarantees | None = None,
-    cost: Cost | Literal["free"] | None = None,
-    refusals: Refusals | None = None,
-    interrupts_first: bool = False,
-    alternatives: Collection[str] = (),
-    refused_if: Callable[[Any], object] | None = None,
-    **options: Unpack[ToolOptions],
+    **options: Unpack[EffectOptions],
 ) -> Decorator:
-    """Declare a tool that updates an object. It needs no undo and no probe. See ``compensable`` for the other options.
+    """Declare a tool that updates an object. It needs no undo and no probe.
 
     The saga reads the object before and after the call. Its undo restores the fields that the call has changed, and
     reads them back. A field that somebody else has changed since is a conflict: it is left alone, and reported.
@@ -213,13 +225,7 @@ def restorable(
             then taken for the call's. By default these are the call's arguments that are named after fields.
         version: The field with the object's version or ETag. ``write`` and ``delete`` get it as ``version``, and must
             raise if the provider has a newer one. The undo then overwrites no change that comes while it runs.
-        guarantees: What the provider promises.
-        cost: The price, or ``"free"``.
-        refusals: The errors that mean "no effect".
-        interrupts_first: It has no effect before its last ``interrupt()``.
-        alternatives: The arguments in which a later call may differ from a refused one that it replaces.
-        refused_if: Returns True for a result that means "no effect".
-        options: See ``ToolOptions``.
+        options: See ``EffectOptions`` and ``ToolOptions``.
 
     Returns:
         A decorator. Put it above ``@tool``.
@@ -253,19 +259,8 @@ def restorable(
         deletes=deletes,
         writable=writable,
     )
-    return Decorator(
-        Declaration(
-            effect=Effect.COMPENSABLE,
-            options=options,
-            guarantees=guarantees,
-            cost=cost,
-            refusals=refusals,
-            interrupts_first=interrupts_first,
-            alternatives=alternatives,
-            refused_if=refused_if,
-            access=access,
-        )
-    )
+    declared = _declaration(Effect.COMPENSABLE, options)
+    return Decorator(replace(declared, access=access))
 
 
 def _as_function(given: "Function | BaseTool") -> Function:
@@ -290,28 +285,16 @@ def irreversible(target: "BaseTool | Function", /) -> "SagaTool": ...
 def irreversible(
     *,
     probe: Function | None = None,
-    guarantees: Guarantees | None = None,
-    cost: Cost | Literal["free"] | None = None,
-    refusals: Refusals | None = None,
-    interrupts_first: bool = False,
-    alternatives: Collection[str] = (),
-    refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
-    **options: Unpack[ToolOptions],
+    **options: Unpack[EffectOptions],
 ) -> Decorator: ...
 def irreversible(
     target: "BaseTool | Function | None" = None,
     /,
     *,
     probe: Function | None = None,
-    guarantees: Guarantees | None = None,
-    cost: Cost | Literal["free"] | None = None,
-    refusals: Refusals | None = None,
-    interrupts_first: bool = False,
-    alternatives: Collection[str] = (),
-    refused_if: Callable[[Any], object] | None = None,
     record: Callable[[Any], object] | None = None,
-    **options: Unpack[ToolOptions],
+    **options: Unpack[EffectOptions],
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
 
@@ -320,14 +303,8 @@ def irreversible(
     Args:
         target: The function or LangChain tool.
         probe: Looks up a call that gave no answer.
-        guarantees: What the provider promises.
-        cost: The price, or ``"free"``.
-        refusals: The errors that mean "no effect".
-        interrupts_first: It has no effect before its last ``interrupt()``.
-        alternatives: The arguments in which a later call may differ from a refused one that it replaces.
-        refused_if: Returns True for a result that means "no effect".
         record: Picks what the saga keeps of a result.
-        options: See ``ToolOptions``.
+        options: See ``EffectOptions`` and ``ToolOptions``.
 
     Returns:
         The declared tool, or a decorator if only keywords are given.
@@ -341,21 +318,8 @@ def irreversible(
         def send_receipt(to: str) -> str:
             return mailer.send(to)
     """
-    decorator = Decorator(
-        Declaration(
-            Effect.IRREVERSIBLE,
-            options,
-            None,
-            probe,
-            guarantees,
-            cost,
-            refusals,
-            interrupts_first,
-            alternatives,
-            refused_if,
-            record,
-        )
-    )
+    declared = _declaration(Effect.IRREVERSIBLE, options)
+    decorator = Decorator(replace(declared, probe=probe, record=record))
     return decorator if target is None else decorator(target)
 
 

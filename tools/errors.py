@@ -50,8 +50,6 @@ from countermand.saga.model.options import Guarantees
 from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
 
-Refusals = tuple[type[Exception], ...]
-
 _NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
 
 # A tool may raise these after its effect too, so no message suggests declaring them.
@@ -70,7 +68,7 @@ class ErrorRules:
     """Judges the error of one attempt at a call.
 
     Attributes:
-        refusals: The types that the tool declares as "no effect"; None if it has not passed the option.
+        refusals: The types that the tool declares as "no effect", as in ``Refusals.errors``.
         guarantees: What its provider promises.
         is_read: Whether the tool only reads.
         has_probe: Whether a probe can look up its calls.
@@ -79,7 +77,7 @@ class ErrorRules:
             context of whatever the tool raises, although it has caused nothing.
     """
 
-    refusals: Refusals | None
+    refusals: tuple[type[Exception], ...] | None
     guarantees: Guarantees
     is_read: bool = False
     has_probe: bool = False

@@ -245,8 +245,8 @@ def record_result(
             declared = replace(declared, forwards=True)
         raise declared.tool_error(ToolException(error), results)
     result = finished(result)
-    if declared.refused_if is not None:
-        if declared.refused_if(result):
+    if declared.refusals.result_checks:
+        if declared.refusals.include_result(result):
             raise ToolRefused(text_of(result))
     elif declared.effect is not Effect.READ and (failure := failure_in(content_of(result), arguments)):
         if is_partial(result) and _takes_result(declared):
@@ -254,7 +254,7 @@ def record_result(
         # An error may as well hide a timeout.
         raise ToolUnavailable(
             f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
-            "declare refused_if"
+            "add a function that recognizes it to refusals"
         )
     recorded = results.record(result)
     if _takes_result(declared) and getattr(recorded, EXACT_VALUE, ()) is None:

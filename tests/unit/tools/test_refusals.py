@@ -1,0 +1,81 @@
+"""The option ``refusals``, with exception classes and functions of the result."""
+
+from typing import Any
+
+import pytest
+from langchain_core.tools import ToolException
+
+from countermand import StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
+from countermand.saga.model.errors import PresumedRefusal
+from countermand.tools import ToolDeclarationError
+
+CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
+
+
+class CardError(Exception):
+    pass
+
+
+def is_declined(result: str) -> bool:
+    return result == "declined"
+
+
+def is_expired(result: str) -> bool:
+    return result == "expired"
+
+
+async def is_declined_later(result: str) -> bool:
+    return result == "declined"
+
+
+async def outcome_of(answer: str | Exception, refusals: object) -> type[Exception] | None:
+    """The error that a step records if its tool returns or raises this answer; None for a success."""
+
+    def charge() -> str:
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    options: dict[str, Any] = {"refusals": refusals}
+    declared = irreversible(probe=None, **options)(charge).declaration
+    try:
+        await declared.forward(CALL, declared.args())
+    except (ToolRefused, ToolUnavailable) as error:
+        return type(error)
+    return None
+
+
+@pytest.mark.parametrize(
+    ("refusals", "answer", "expected"),
+    [
+        ([CardError, is_declined], CardError(), ToolRefused),
+        ([CardError, is_declined], "declined", ToolRefused),
+        ([CardError, is_declined], KeyError(), ToolUnavailable),
+        ([is_declined, is_expired], "expired", ToolRefused),
+        ([is_declined], "Error log booked", None),
+        ([CardError], "Error log booked", ToolUnavailable),
+        (None, ToolException("too much"), PresumedRefusal),
+        ([is_declined], ToolException("too much"), PresumedRefusal),
+        ({CardError}, ToolException("too much"), PresumedRefusal),
+        ([], ToolException("too much"), ToolUnavailable),
+    ],
+)
+async def test_classes_judge_errors_and_functions_results(
+    refusals: object, answer: str | Exception, expected: type[Exception] | None
+) -> None:
+    assert await outcome_of(answer, refusals) is expected
+
+
+@pytest.mark.parametrize(
+    "refusals", [CardError, is_declined, "declined", ["declined"], [bool], [CardError()], [KeyboardInterrupt]]
+)
+def test_anything_else_is_rejected(refusals: object) -> None:
+    options: dict[str, Any] = {"refusals": refusals}
+
+    with pytest.raises(ToolDeclarationError, match="pass a list of exception classes, and of functions"):
+        compensable(undo=lambda: None, **options)
+
+
+def test_an_async_function_is_rejected() -> None:
+    with pytest.raises(ToolDeclarationError, match="which is async"):
+        compensable(undo=lambda: None, refusals=[is_declined_later])
