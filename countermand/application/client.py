@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from langchain_core.runnables import RunnableConfig
 from temporalio.client import Client
@@ -225,43 +225,59 @@ class Countermand:
         )
         return wrap(graph, Wrapping(self, self._begin, options, on_rollback, lambda: self._running_engine().entrance))
 
-    def report(self, result: object) -> SagaReport | None:
-        """Return the report of the run that returned a state; None if the run had no step.
+    @overload
+    def report(self, saga_id: str, /) -> SagaReport: ...
+    @overload
+    def report(self, result: object, /) -> SagaReport | None: ...
+    @overload
+    def report(self, graph: Graph, /, config: RunnableConfig) -> SagaReport | None: ...
+    def report(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
+        """Return the report of a run, of a saga, or of a thread's last run; None if that run had no step.
+
+        A result has the report from the end of its run. The other two are current, with any recovery or revocation.
 
         Args:
-            result: What ``invoke`` of a wrapped graph has returned.
-
-        Raises:
-            TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
-        """
-        if not isinstance(state := getattr(result, "value", result), RunResult):
-            raise TypeError(
-                f"this {type(result).__name__} is not the state of a run with a saga of its own: use thread_report(), "
-                "or the report of 'with sagas.transaction() as saga:'"
-            )
-        return state.report
-
-    def thread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
-        """Return the current report of a thread's last run; None if that run had no step.
-
-        Args:
-            graph: The wrapped graph, with its checkpointer.
+            source: What ``invoke`` of a wrapped graph has returned; or the ``id`` of a saga; or with ``config``, a
+                wrapped graph that has a checkpointer.
             config: The thread; with a ``checkpoint_id``, the run that has written that checkpoint.
 
         Raises:
+            TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
+            CountermandError: No saga has this id.
             ValueError: The graph has no checkpointer, or the config names no thread.
-        """
-        return SyncCaller(self._running_engine().submit, partial(self._report_of, Thread.of(graph, config))).wait()
 
-    async def athread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
-        """Like ``thread_report``, with the checkpointer's async methods.
+        Example::
+
+            agent = sagas.wrap(create_agent(model, [book_flight]))
+            report = sagas.report(agent.invoke({"messages": ["A flight to Oslo"]}))
+            assert sagas.report(report.id).state == "committed"
+        """
+        if config is not None:
+            thread = Thread.of(cast("Graph", source), config)
+            return SyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
+        if isinstance(source, str):
+            return blocking(self._report_of_saga)(source)
+        return _report_in(source)
+
+    @overload
+    async def areport(self, saga_id: str, /) -> SagaReport: ...
+    @overload
+    async def areport(self, result: object, /) -> SagaReport | None: ...
+    @overload
+    async def areport(self, graph: Graph, /, config: RunnableConfig) -> SagaReport | None: ...
+    async def areport(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
+        """Like ``report``. It reads a thread with the checkpointer's async methods.
 
         Args:
-            graph: The wrapped graph, with its checkpointer.
-            config: The thread.
+            source: A run's result, a saga's id, or a wrapped graph.
+            config: The graph's thread.
         """
-        submit = self._running_engine().submit
-        return await AsyncCaller(submit, partial(self._report_of, Thread.of(graph, config))).wait()
+        if config is not None:
+            thread = Thread.of(cast("Graph", source), config)
+            return await AsyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
+        if isinstance(source, str):
+            return await self._report_of_saga(source)
+        return _report_in(source)
 
     def transaction(
         self,
@@ -484,17 +500,6 @@ class Countermand:
         )
         return await run_to_end(client, checked, state, self.task_queue)
 
-    async def alookup(self, saga_id: str) -> SagaReport:
-        """Return a saga's current report, including any recovery or revocation.
-
-        Args:
-            saga_id: The ``id`` of an earlier report, or one from ``countermand saga list``.
-
-        Raises:
-            CountermandError: No saga has this id.
-        """
-        return await report_of_run(await self.client(), saga_id)
-
     async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
@@ -564,7 +569,6 @@ class Countermand:
 
     run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)
-    lookup = blocking(alookup)
     revoke = blocking(arevoke)
     preview_revoke = blocking(apreview_revoke)
     confirm_revoke = blocking(aconfirm_revoke)
@@ -629,14 +633,21 @@ class Countermand:
         transaction.recorder = Recorder() if self.settings.record_runs and not options.dry_run else None
         return transaction
 
-    async def _report_of(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
+    async def _report_of_saga(self, saga_id: str) -> SagaReport:
+        return await report_of_run(await self.client(), saga_id)
+
+    async def _report_of_thread(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
-        with suppress(SagaNotFound):
-            saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
-            return await latest_report(await self._running_engine().client(), saga_id) if saga_id else None
-        return None
+        saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
+        if not saga_id:
+            return None
+        try:
+            return await latest_report(await self._running_engine().client(), saga_id)
+        except SagaNotFound:
+            # A run has its id from the start, but its saga begins only with the first effect.
+            return None
 
     def _running_engine(self) -> ApplicationEngine:
         if (engine := self._engine) is not None:
@@ -651,3 +662,15 @@ class Countermand:
             engine.activities.listed = self.activities.listed
             self.activities, self.tools = engine.activities, cast("Pack", engine.tools)
         return engine
+
+
+def _report_in(result: object) -> SagaReport | None:
+    """The report that a wrapped graph has attached to its result."""
+    # With ``version="v2"``, LangGraph returns an object that has the state as its ``value``.
+    state = getattr(result, "value", result)
+    if not isinstance(state, RunResult):
+        raise TypeError(
+            f"this {type(result).__name__} is not the state of a run with a saga of its own: use "
+            "report(graph, config), or the report of 'with sagas.transaction() as saga:'"
+        )
+    return state.report

@@ -365,7 +365,7 @@ class SagaReport(Frozen):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
     Attributes:
-        id: The saga's id, as ``lookup``, ``revoke`` and the commands take it.
+        id: The saga's id, as ``report``, ``revoke`` and the commands take it.
         state: Its state when the report was made.
         cause: Why it was rolled back, stopped or kept, if it was.
         cancelled: Whether the cause is a cancellation.

@@ -1,4 +1,4 @@
-"""Teams, plans, lookup, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
+"""Teams, plans, reports, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
 
 import asyncio
 import threading
@@ -52,15 +52,15 @@ async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas
     with Countermand(lend_title, name="library", settings=sagas.settings) as library:
         turn = library.chat(library.serve(team.build(library), name="team")).say("Dune, please")
         loan = library.run_plan(plan, idempotency_key="loan")
-        assert library.run_plan(plan, idempotency_key="loan") == loan == library.lookup(loan.id)
+        assert library.run_plan(plan, idempotency_key="loan") == loan == library.report(loan.id)
         assert (turn.text, LENT) == ("Done.", ["Dune", "Emma"])
 
         library.revoke(turn.saga.id, by="grace", reason="lent twice")
 
-        assert (library.lookup(turn.saga.id).state, LENT) == ("compensated", ["Emma"])
+        assert (library.report(turn.saga.id).state, LENT) == ("compensated", ["Emma"])
 
     # Now no worker answers for it.
-    cause = sagas.lookup(turn.saga.id).cause
+    cause = sagas.report(turn.saga.id).cause
     assert (cause and cause.message) == "lent twice"
 
 
@@ -147,7 +147,7 @@ async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
     assert await recover(temporal_local, saga_id)
     await temporal_local.get_workflow_handle(f"recover/{saga_id}").result()
 
-    assert (sagas.lookup(saga_id).state, LENT) == ("compensated", [])
+    assert (sagas.report(saga_id).state, LENT) == ("compensated", [])
 
 
 def test_a_saga_refuses_a_namesake_with_another_undo(sagas: Countermand, desk: Desk) -> None:

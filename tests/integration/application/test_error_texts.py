@@ -146,7 +146,7 @@ def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
     with pytest.raises(SagaRolledBack) as raised:
         sagas.wrap(create_agent(Scripted(script=["book:flight", "book:yacht"]), [book])).invoke(GO)
 
-    for report in (raised.value.report, sagas.lookup(raised.value.report.id)):
+    for report in (raised.value.report, sagas.report(raised.value.report.id)):
         assert [step.outcome for step in report.steps] == ["done", "refused"]
     assert "Undone: book(what='flight')." in raised.value.state["messages"][-1].text
 

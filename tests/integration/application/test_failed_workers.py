@@ -59,7 +59,7 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
         with suppress(SagaRolledBack):
             async with block:
                 await rent(car)
-        return await rental.alookup(block.id)
+        return await rental.areport(block.id)
 
     async def is_started_again() -> bool:
         return "has failed, and is started again" in caplog.text

@@ -235,7 +235,7 @@ def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Counterman
     with suppress(SagaRolledBack), saga:
         set_status(asked)
 
-    assert sagas.lookup(saga.id).state is (SagaState.COMMITTED if asked == answered else SagaState.NEEDS_ATTENTION)
+    assert sagas.report(saga.id).state is (SagaState.COMMITTED if asked == answered else SagaState.NEEDS_ATTENTION)
 
 
 def test_an_undo_may_return_the_record_that_it_has_removed(sagas: Countermand, desk: Desk) -> None:

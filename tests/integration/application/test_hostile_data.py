@@ -182,7 +182,7 @@ async def test_a_checkpoints_stamp_stays_data(sagas: Countermand, chosen: list[s
     await graph.ainvoke(GO, {**THREAD, "metadata": {STAMP: json.dumps({"saga": "a", "run": "b", "earlier": value})}})
 
     with pytest.raises(CountermandError, match="its metadata was changed"):
-        await sagas.athread_report(graph, THREAD)
+        await sagas.areport(graph, THREAD)
     assert chosen == []
 
 

@@ -34,7 +34,7 @@ def test_a_failed_run_keeps_its_calls_tells_its_thread_and_can_be_revoked(sagas:
     with pytest.raises(LookupError) as raised:
         agent.invoke(GO, THREAD)
 
-    report = sagas.thread_report(agent, THREAD)
+    report = sagas.report(agent, THREAD)
     assert report
     assert (report.state, report.cause and report.cause.kind, desk.booked) == ("kept", "error", ["room", "seat"])
     assert "stay in effect: book(what='seat'), book(what='room')" in raised.value.__notes__[-1]
@@ -113,7 +113,7 @@ def test_finished_calls_stay_when_the_lease_runs_out(tmp_path: Path, desk: Desk)
         while not desk.made:
             next(stream)
 
-        while (report := sagas.thread_report(agent, THREAD)) and report.state == "open":
+        while (report := sagas.report(agent, THREAD)) and report.state == "open":
             continue
 
         assert (report and report.state, desk.booked) == ("kept", ["seat"])
@@ -145,7 +145,7 @@ async def test_a_call_in_doubt_is_the_only_residual_of_a_kept_saga(sagas: Counte
     await decide(
         await sagas.client(), report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="ada", reason="cancelled")
     )
-    assert ((await sagas.alookup(report.id)).state, desk.booked) == ("kept", ["seat"])
+    assert ((await sagas.areport(report.id)).state, desk.booked) == ("kept", ["seat"])
 
 
 def test_a_stopped_run_sends_no_queued_call_and_is_not_resumed_without_it(sagas: Countermand, desk: Desk) -> None:
@@ -183,7 +183,7 @@ def test_a_node_that_runs_again_with_other_arguments_has_no_second_effect(
     with pytest.raises(ToolRefused, match="may repeat book"):
         graph.invoke(None if is_resumed else GO, THREAD)
 
-    report = sagas.thread_report(graph, THREAD)
+    report = sagas.report(graph, THREAD)
     assert (report and report.state, desk.booked) == ("kept", ["seat 0"])
 
 

@@ -142,7 +142,7 @@ def test_a_second_call_gets_the_first_result(sagas: Countermand, desk: Desk, ada
 
     assert (again, desk.made, _repeats(first), _repeats(second)) == (booking, ["seat"], [False], [True])
     assert (answer.status, answer.text) == ("success", '{"number":0}' + ALREADY_DONE)
-    assert sagas.lookup(second.id) == second
+    assert sagas.report(second.id) == second
     logged = _sql(sagas, "SELECT e.body FROM audit_entries e JOIN audit_receipts USING (leaf) WHERE saga=?", second.id)
     assert '"repeated":true' in str(logged)
     assert first.id not in f"{second} {logged}"
@@ -212,7 +212,7 @@ async def test_a_call_waits_for_the_first_ones_end(sagas: Countermand, ada: Prin
 
     async def waits() -> bool:
         with suppress(CountermandError):
-            return bool((await sagas.alookup(second.id)).lock_waits)
+            return bool((await sagas.areport(second.id)).lock_waits)
         return False
 
     running = asyncio.create_task(first())
@@ -414,7 +414,7 @@ def test_temporal_has_a_copy_of_a_claim_that_the_database_has_lost(
     undone = _roll_back(sagas, ada, desk.book, "refund")
     (earlier,) = _sql(sagas, "SELECT * FROM saga_claims WHERE saga = ?", undone.id)
     _, first = _commit(sagas, ada, desk.book, "refund")
-    sagas.lookup(first.id)
+    sagas.report(first.id)
     _sql(sagas, "DELETE FROM saga_claims WHERE saga = ?", first.id)
     if loss != "deleted":
         _sql(sagas, "INSERT INTO saga_claims VALUES (?, ?, ?, ?, ?)", *earlier)
@@ -428,7 +428,7 @@ def test_temporal_has_a_copy_of_a_claim_that_the_database_has_lost(
 def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, desk: Desk, ada: Principal) -> None:
     undone = _roll_back(sagas, ada, desk.book, "refund")
     _, first = _commit(sagas, ada, desk.book, "refund")
-    sagas.lookup(first.id)
+    sagas.report(first.id)
     _sql(sagas, "UPDATE saga_claims SET saga = ? WHERE saga = ?", undone.id, first.id)
 
     assert "is not available" in _refusal(sagas, ada, desk.book, "refund")

@@ -311,7 +311,7 @@ def test_a_graph_in_a_repeated_block_keeps_its_thread_connected(sagas: Counterma
     for _ in range(2):
         with sagas.transaction(idempotency_key=key):
             agent.invoke(GO, THREAD)
-    report = sagas.thread_report(agent, THREAD)
+    report = sagas.report(agent, THREAD)
     assert (desk.made, report and report.state) == (["a"], SagaState.COMMITTED)
 
 

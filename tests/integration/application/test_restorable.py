@@ -36,7 +36,7 @@ def rolled_back(sagas: Countermand, *steps: Callable[[], object]) -> SagaReport:
         for step in steps:
             step()
         raise LookupError
-    while (report := sagas.lookup(saga.id)).state == "compensating":
+    while (report := sagas.report(saga.id)).state == "compensating":
         continue
     return report
 
@@ -94,7 +94,7 @@ async def test_an_operator_keeps_or_overwrites_a_conflict(
 
     await decide(await sagas.client(), report.id, Decision(step_no=2, choice=choice, by="ada"))
 
-    while (report := await sagas.alookup(report.id)).state in {"compensating", "needs_attention"}:
+    while (report := await sagas.areport(report.id)).state in {"compensating", "needs_attention"}:
         continue
     assert (report.state, tracker.issues[1]["title"], tracker.issues[2]["title"]) == (state, title, "second")
 
@@ -117,7 +117,7 @@ async def test_an_operator_overwrites_only_the_values_that_they_have_seen(sagas:
     await decide(await sagas.client(), report.id, Decision(step_no=2, choice=Choice.OVERWRITE, by="ada"))
 
     assert tracker.issues[1]["title"] == "newer"
-    assert conflicts(await sagas.alookup(report.id)) == [("title", "first", "ours", "newer")]
+    assert conflicts(await sagas.areport(report.id)) == [("title", "first", "ours", "newer")]
 
 
 def test_a_call_without_an_answer_is_found_by_its_values(sagas: Countermand, tracker: Tracker) -> None:

@@ -116,7 +116,7 @@ def test_only_the_previewed_sagas_are_revoked_and_each_is_checked_again(team: Te
     team.tracker.update(1, {"title": "theirs"})
 
     assert outcomes(team.confirm(preview)) == {edited: "conflict"}
-    assert (team.titles, team.sagas.lookup(edited).state) == (["theirs", "since the preview"], "committed")
+    assert (team.titles, team.sagas.report(edited).state) == (["theirs", "since the preview"], "committed")
 
 
 def test_a_saga_that_was_not_chosen_is_a_conflict(team: Team) -> None:

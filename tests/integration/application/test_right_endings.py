@@ -158,7 +158,7 @@ def test_a_run_that_failed_after_its_pivot_is_resumed_to_its_end(
     stopped.model.script = ["book:a", "mail:a", *rest]
     result = stopped.agent.invoke(None, THREAD)
     assert (result["messages"][-1].text, desk.booked, post.sent) == ("Done.", ["a", "b"][: 1 + len(rest)], ["a"])
-    report = sagas.lookup(stopped.saga_id)
+    report = sagas.report(stopped.saga_id)
     assert (report, report.state, len(report.steps)) == (sagas.report(result), SagaState.COMMITTED, 2 + len(rest))
     stopped.model.script = ["mail:a"]
     assert "stopped" not in str(stopped.agent.invoke(GO, THREAD)["messages"])
@@ -179,7 +179,7 @@ def test_resuming_does_not_commit_what_is_incomplete(
         with pytest.raises(SagaRolledBack) as failed:
             agent.invoke(given, THREAD)
         model.script = calls[:2]
-        assert sagas.lookup(failed.value.report.id).state is SagaState.NEEDS_ATTENTION
+        assert sagas.report(failed.value.report.id).state is SagaState.NEEDS_ATTENTION
 
 
 def test_a_run_is_resumed_within_its_subagent(sagas: Countermand, desk: Desk, post: Mail) -> None:
@@ -189,7 +189,7 @@ def test_a_run_is_resumed_within_its_subagent(sagas: Countermand, desk: Desk, po
         agent.invoke(GO, THREAD)
     model.script = ["book:a", "mail:a", "book:b"]
     agent.invoke(None, THREAD)
-    report = sagas.thread_report(agent, THREAD)
+    report = sagas.report(agent, THREAD)
     assert (desk.booked, post.sent, report and report.state) == (["a", "b"], ["a"], SagaState.COMMITTED)
 
 
@@ -234,7 +234,7 @@ def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, 
         with pytest.raises(SagaRolledBack) as failed:
             stopped.agent.invoke(None, THREAD)
         reports.append(failed.value.report)
-    reports += [sagas.thread_report(stopped.agent, THREAD), sagas.lookup(stopped.saga_id)]
+    reports += [sagas.report(stopped.agent, THREAD), sagas.report(stopped.saga_id)]
     left = [report and sorted(residual.tool for residual in report.residuals) for report in reports]
     assert (post.sent, left) == (["a", "b"], 4 * [["book", "mail", "mail"]])
 
@@ -252,7 +252,7 @@ async def test_a_run_is_not_continued_once_an_operator_has_undone_a_part(
         await agent.ainvoke(GO, THREAD)
     model.script = ["book:a", "mail:a", "book:box", "ship:parcel"]
     await agent.ainvoke(None, THREAD)
-    waiting = await sagas.alookup(failed.value.report.id)
+    waiting = await sagas.areport(failed.value.report.id)
     await decide(await sagas.client(), waiting.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
 
     with pytest.raises(SagaRolledBack, match="an operator has undone") as failed:
@@ -293,13 +293,13 @@ def test_only_its_principal_resumes_a_stopped_run(sagas: Countermand, stopped: S
     stopped.model.script = ["book:a", "mail:a"]
     with pytest.raises(SagaRolledBack), sagas.transaction(principal=Principal(user="eve")):
         stopped.agent.invoke(None, THREAD)
-    assert sagas.lookup(stopped.saga_id).state is SagaState.NEEDS_ATTENTION
+    assert sagas.report(stopped.saga_id).state is SagaState.NEEDS_ATTENTION
 
 
 async def test_an_operator_accepts_a_stopped_saga(sagas: Countermand, stopped: Stopped, post: Mail) -> None:
     client, accept = await sagas.client(), Decision(step_no=2, choice=Choice.ACCEPT, by="grace", reason="it is done")
     assert (await decide(client, stopped.saga_id, accept)).settled
-    report = await sagas.alookup(stopped.saga_id)
+    report = await sagas.areport(stopped.saga_id)
     assert (report.state, report.residuals) == (SagaState.COMMITTED, ())
     stopped.model.script = ["mail:a"]
     assert isinstance((await stopped.agent.ainvoke(GO, THREAD))["messages"][-1], AIMessage)

@@ -257,7 +257,7 @@ async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, 
     saying.cancel()
     await asyncio.wait([saying])
 
-    assert ((await sagas.alookup(f"{chat.session}/t1")).cancelled, desk.booked) == (True, [])
+    assert ((await sagas.areport(f"{chat.session}/t1")).cancelled, desk.booked) == (True, [])
 
 
 def test_a_value_that_the_user_wrote_needs_no_approval_after_a_file(sagas: Countermand, tmp_path: Path) -> None:

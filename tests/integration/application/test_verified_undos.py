@@ -152,7 +152,7 @@ def test_reports_and_the_audit_log_tell_a_verified_undo_from_one_that_returned(s
     with read_log(log_location(sagas.settings)) as log:
         entries = read_leaf(log.leaves_of(report.id)[0]).entries
     assert [entry.verified for entry in entries if isinstance(entry, UndoEntry)] == [True, False]
-    assert [step.verified for step in sagas.lookup(report.id).steps] == [False, True]
+    assert [step.verified for step in sagas.report(report.id).steps] == [False, True]
 
 
 class Trips:
@@ -335,7 +335,7 @@ def test_a_rollback_names_the_undeclared_tools_that_ran(sagas: Countermand, desk
     notice, report = result["messages"][-1].text, sagas.report(result)
     assert (notice.endswith("remains: write_note."), "Nothing of it" in notice) == (True, False)
     assert report is not None
-    assert [each.cause and each.cause.undeclared for each in (report, sagas.lookup(report.id))] == 2 * [("write_note",)]
+    assert [each.cause and each.cause.undeclared for each in (report, sagas.report(report.id))] == 2 * [("write_note",)]
 
 
 def test_so_does_a_run_that_was_interrupted_before_its_first_step(sagas: Countermand, desk: Desk) -> None:

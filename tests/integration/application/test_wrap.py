@@ -40,8 +40,21 @@ def test_a_refusal_with_nothing_in_effect_returns_the_models_answer(sagas: Count
     report = sagas.report(result)
     assert [message.text for message in result["messages"]] == ["go", "", "no cars left", "Done."] * 2
     assert (report and report.cause and report.cause.kind) == "no_effect"
-    assert (later := sagas.thread_report(agent, THREAD))
+    assert (later := sagas.report(agent, THREAD))
     assert (later.id, later.state) == (report and report.id, "compensated")
+
+
+async def test_a_report_is_found_by_a_result_an_id_or_a_thread(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
+    result = await agent.ainvoke(GO, THREAD)
+
+    report = await sagas.areport(result)
+    assert report is not None
+    assert report == sagas.report(result)
+    for found in (await sagas.areport(report.id), await sagas.areport(agent, THREAD)):
+        assert (found and found.id, found and found.state) == (report.id, "committed")
+    with pytest.raises(TypeError, match=r"use report\(graph, config\)"):
+        sagas.report(agent)
 
 
 def test_a_rollback_is_announced_to_the_model_and_carries_the_state(sagas: Countermand, desk: Desk) -> None:

@@ -251,12 +251,12 @@ class _Trial:
             and self._world.receipts != self._kept | self._carried
         ):
             # A cancel says nothing, so the application has to look.
-            report = self._sagas.lookup(self._world.sagas[-1].removesuffix("-rest"))
+            report = self._sagas.report(self._world.sagas[-1].removesuffix("-rest"))
         deadline = time.monotonic() + 60
         while report and report.state is SagaState.COMPENSATING:
             if time.monotonic() > deadline:
                 raise _Wrong(Outcome.HANG, "the rollback does not end")
-            report = self._sagas.lookup(report.id)
+            report = self._sagas.report(report.id)
         return report
 
     def _check_effects(self, wanted: Counter[str], ending: Ending) -> None:

@@ -277,7 +277,7 @@ class InProcessUser:
             return
 
         async def grant() -> None:
-            for approval in (await sagas.alookup([*sagas.activities.used][-1])).approvals:
+            for approval in (await sagas.areport([*sagas.activities.used][-1])).approvals:
                 self._world.trace.append(f"grant {approval.tool}({approval.args})")
                 await decide_approval(await sagas.client(), approval.id, granted=True, by="ada", reason="again")
 
@@ -435,7 +435,7 @@ class InProcessUser:
         """The report of an error. The program's own error has only a note, which names a saga that was kept."""
         kept = re.search(r"Saga (\S+): .* stay in effect", "".join(getattr(error, "__notes__", ())))
         if kept and self._sagas and not hasattr(error, "report"):
-            return self._sagas.lookup(kept[1])
+            return self._sagas.report(kept[1])
         return getattr(error, "report", None)
 
 

@@ -137,7 +137,7 @@ def test_a_second_saga_waits_for_a_file_under_any_spelling(sagas: Countermand, r
 
     async def is_waiting() -> object:
         with suppress(CountermandError, IndexError):
-            return sagas.lookup(ids[0]).lock_waits
+            return sagas.report(ids[0]).lock_waits
 
     def first() -> None:
         write("a", "first")

@@ -116,7 +116,7 @@ def thread(name: str) -> RunnableConfig:
 def begin(graph: Any) -> dict[str, str]:
     committed = sagas.report(graph.invoke({"name": "committed"}, thread("committed")))
     assert committed is not None
-    sagas.lookup(committed.id)
+    sagas.report(committed.id)
     Path("committed").write_text(committed.id)
     graph.invoke({"name": "approval"}, thread("approval"))
     OUTAGE.touch()

@@ -57,11 +57,11 @@ async def _book_through_outage(client: Client, settings: Settings, moment: str, 
             proxy.heal()
 
             async def has_settled() -> bool:
-                return (await sagas.alookup(saga.id)).state in {SagaState.COMMITTED, SagaState.COMPENSATED}
+                return (await sagas.areport(saga.id)).state in {SagaState.COMMITTED, SagaState.COMPENSATED}
 
             await client.get_workflow_handle(saga.id).result()
             await until(has_settled)
-            committed = (await sagas.alookup(saga.id)).state is SagaState.COMMITTED
+            committed = (await sagas.areport(saga.id)).state is SagaState.COMMITTED
 
     assert desk.booked == (["room", "seat"] if committed else []), moment
     assert len(desk.made) == len(set(desk.made)), moment

@@ -71,7 +71,7 @@ async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_pat
         sagas = [run.id async for run in client.list_workflows(f"TaskQueue = '{survivor.task_queue}'")]
         for saga_id in (saga_id for saga_id in sagas if saga_id.startswith("request/")):
             await client.get_workflow_handle(saga_id).result()
-            report = await settled(client, await survivor.alookup(saga_id))
+            report = await settled(client, await survivor.areport(saga_id))
             assert report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}
             seen[report.state] += 1
             committed[saga_id] = report.state is SagaState.COMMITTED

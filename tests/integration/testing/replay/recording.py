@@ -32,6 +32,6 @@ async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
     for given in inputs:
         with suppress(SagaRolledBack, KeyError):
             await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
-    report = await sagas.athread_report(graph, THREAD)
+    report = await sagas.areport(graph, THREAD)
     assert report is not None
     return await saved(sagas, report.id)

@@ -72,7 +72,7 @@ async def test_their_signals_and_updates_are_dropped(shop: Countermand, outsider
         with pytest.raises(WorkflowUpdateFailedError):
             await handle.execute_update("countermand.end", args=args)
 
-    assert (ACCOUNTS, (await shop.alookup(saga.id)).state) == ([CARD], SagaState.COMMITTED)
+    assert (ACCOUNTS, (await shop.areport(saga.id)).state) == ([CARD], SagaState.COMMITTED)
 
 
 async def test_a_saga_that_they_signal_and_terminate_is_recovered(shop: Countermand, outsider: Client) -> None:

@@ -121,5 +121,5 @@ async def _concede(sagas: Countermand, report: SagaReport) -> list[Residual]:
                 client, report.id, Decision(step_no=residual.step_no, choice=choice, by="operator", reason="seen")
             )
             decided.append(residual)
-        report = await settled(client, await sagas.alookup(report.id))
+        report = await settled(client, await sagas.areport(report.id))
     return decided
