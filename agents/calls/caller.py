@@ -92,14 +92,14 @@ class Caller(ABC):
 
     Attributes:
         loop: The event loop on which it runs, if any.
-        is_optional: Set by a coroutine whose further calls must be made even if their caller has left.
+        continues_after_leaving: Set by a coroutine whose further calls must be made even if their caller has left.
     """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop() if is_on_loop() else None
         self._context = copy_context()
         self.left = False
-        self.is_optional = False
+        self.continues_after_leaving = False
         self._jobs: list[Job[Any]] = []
         self._lock = threading.Lock()
 
@@ -113,7 +113,7 @@ class Caller(ABC):
         await asyncio.wait([outcome])
         if not outcome.cancelled():
             return outcome.result()
-        if not self.is_optional:
+        if not self.continues_after_leaving:
             raise CallerLeft
         return await self.call_in_background(sync, asynchronous, *args, **kwargs)
 

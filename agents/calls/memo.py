@@ -474,22 +474,6 @@ class CallMemo:
         with self._lock:
             return [entry for entry in without_alternative(self.entries) if not entry.excused]
 
-    def advice_on(self, refused: Entry) -> str:
-        """Name the declaration with which a run could commit although this call is still refused."""
-        independent = 'if the calls of a run are independent, pass rollback="on_error"'
-        later = [entry for entry in self.effects() if refused.identity in entry.after]
-        if not (later and refused.args):
-            return independent
-        differing = sorted(min(map(refused.differences, later), key=len))
-        return f"if a later call of {refused.tool} may replace it, declare alternatives={differing}; {independent}"
-
-    def advice_on_forgotten(self) -> str:
-        """Name a declaration if an agent had stopped early, and its next run has not repeated its effects."""
-        for stop in self.unfinished.continued:
-            if any(stop.is_in_graph_of(entry.position) for entry in self.forgotten()):
-                return f"{stop.reason}; {stop.advice}"
-        return ""
-
     def refusals(self) -> list[str]:
         """Return the refusal messages of the calls that were refused and not tried again."""
         return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
@@ -511,12 +495,12 @@ class CallMemo:
             return (
                 self.decision.model_copy(),
                 refused,
-                [each.identity for each in self.forgotten()],
+                [each.identity for each in self.lost_effects()],
                 self.unfinished.stops,
                 self.unfinished.waiting,
             )
 
-    def forgotten(self) -> list[Entry]:
+    def lost_effects(self) -> list[Entry]:
         """Return the effects whose calls were released and not repeated, so that the graph has no record of them."""
         with self._lock:
             return [entry for entry in self.effects() if self._is_loose(entry)]
@@ -529,14 +513,14 @@ class CallMemo:
         """
         if not entry.skips or not any(each.pivots for each in (entry, *self.effects())):
             return None
-        return next((other for other in self.forgotten() if other.identity in entry.skips), None)
+        return next((other for other in self.lost_effects() if other.identity in entry.skips), None)
 
     def reworded_by(self, entry: Entry) -> Entry | None:
         """Find a forgotten effect that a call may duplicate, since the same task has had it with the same tool.
 
         A retried node that adds a timestamp makes the same payment with different arguments.
         """
-        for other in self.forgotten():
+        for other in self.lost_effects():
             is_same_task = other.position[:1] == entry.position[:1]
             if is_same_task and other.tool == entry.tool and other.identity in entry.skips:
                 return other
@@ -554,12 +538,6 @@ class CallMemo:
             if is_equal and not self._is_loose(other) and _are_in_other_children(entry.position, other.position):
                 return other
         return None
-
-    def why_misjudged(self) -> str:
-        """Return a message if the graph has lost track of an effect, and otherwise an empty string."""
-        if forgotten := self.forgotten():
-            return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
-        return ""
 
     def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
         fingerprint = fingerprint_of(args)
@@ -584,7 +562,9 @@ class CallMemo:
         if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
             max(first_tries, key=lambda other: other.args).supersede()
         entry.after = tuple(other.identity for other in tries if other.is_refused)
-        entry.skips = tuple(other.identity for other in self.forgotten() if not are_parallel(position, other.position))
+        entry.skips = tuple(
+            other.identity for other in self.lost_effects() if not are_parallel(position, other.position)
+        )
         self.entries.append(entry)
         return entry
 

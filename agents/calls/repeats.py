@@ -63,7 +63,7 @@ class FirstOutcome:
         self._has_called |= tool.effect is not Effect.READ
         return Reply(result=step.result) if step.outcome is Outcome.DONE else Reply(error=step.message or "refused")
 
-    def left_over(self) -> IdempotencyError | None:
+    def error_if_partly_repeated(self) -> IdempotencyError | None:
         """Return an error if the repeat has made some of the first request's calls, but not all."""
         is_partial = self._has_called and any(step.outcome is Outcome.DONE for step in self.steps)
         return IdempotencyError(self.key) if is_partial else None

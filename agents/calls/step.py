@@ -292,7 +292,9 @@ class StepCall:
         handoff = Handoff(invocation.tool.definition, self._code.context, caller, partial(self._code.job, invocation))
         with transaction.memo.sending() as notes:
             call = transaction.remote.call(request.model_copy(update={"notes": notes}), handoff, transaction.decisions)
-            reply = await transaction.showing_undos(call, caller, lambda: self._code.last.raised)
+            reply = await transaction.showing_undos(
+                call, caller, expects_rollback=lambda: self._code.last.raised is not None
+            )
         if self._code.answers.places:
             entry.interrupts = len(self._code.answers.places)
         if self._script_tools:

@@ -1,4 +1,16 @@
-"""``Transaction``: one saga, as the process that drives it sees it. Its coroutines run on the engine's loop."""
+"""``Transaction``: one saga, as the process that drives it sees it.
+
+A run of a wrapped graph, or a ``transaction()`` block, has one ``Transaction``. Graphs and blocks within it share that
+object. Many runs only read, so nothing is sent to Temporal before it is needed::
+
+    Transaction(...)     chooses the saga's id                        Temporal knows nothing yet
+    join(options)        a nested graph adds its options
+    prepare(book)        fixes the principal and the policy
+    book("hotel")        the first effect (``step.py``)               the saga's workflow starts
+    finish(...)          commits, rolls back or pauses (``closing.py``)
+
+The coroutines run on the engine's loop.
+"""
 
 import asyncio
 import logging
@@ -19,31 +31,25 @@ from countermand.agents.calls.caller import Caller, Work
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
-from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.remote import Decisions, RemoteSaga
-from countermand.agents.calls.repeats import FirstOutcome, Remains, claim, report_of_run
+from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
 from countermand.saga.driven.messages import OpenTransaction, Pause, Rollback, Wish
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
-    PolicyRefused,
-    SagaFailed,
     SagaRolledBack,
     TemporalUnreachable,
     ToolDeclarationError,
-    ToolRefused,
 )
 from countermand.saga.model.ids import RUN
-from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.limits import Carried, SessionState, check_complete
+from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.requests import Request
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import Definition
@@ -57,12 +63,8 @@ PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
 
-KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
-
-_STOPPED = Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-
-_LOOK_FOR_UNDOS = 0.2
-"""Seconds between looks at a rollback whose undos a stream shows."""
+_UNDO_POLL = 0.2
+"""Seconds between two queries of a rollback whose undos a stream shows."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +118,7 @@ class Running:
     """The state of a transaction whose run or block continues.
 
     Attributes:
-        failure: Why it can't commit. The error is kept here, since a graph may swallow it.
+        failure: The error that keeps the saga from committing. It is stored here because a graph may swallow it.
     """
 
     failure: BaseException | None = None
@@ -127,12 +129,12 @@ class Finished:
     """The state of a transaction whose run or block has ended.
 
     Attributes:
-        failure: The error that has kept it from committing, if one has.
-        report: The saga's report, which is ``open`` if it waits; None if it had no step.
-        notice: What was undone or kept, in words; empty if it has committed.
-        has_only_flaw: Whether its run has returned, and its saga was ``kept`` because of a gap in the run's work.
-        paused: Whether it waits to be resumed.
-        open_until: Until when it waits for its thread's next message, if it does.
+        failure: The error that has kept the saga from committing, if one has.
+        report: The saga's report, whose state is ``open`` if the saga waits; None if the run had no step.
+        notice: What was undone or kept, in words; empty if the saga has committed.
+        has_only_flaw: Whether the run has returned, and the saga was ``kept`` because of a gap in the run's work.
+        paused: Whether the saga waits to be resumed.
+        open_until: Until when the saga waits for its thread's next message, if it does.
     """
 
     failure: BaseException | None
@@ -144,7 +146,8 @@ class Finished:
 
     def note_on(self, error: ErrorT) -> ErrorT:
         """Add a note of what was undone to an error, and return that error."""
-        error.add_note(f"Saga {self.report and self.report.id}: {self.notice}")
+        saga_id = self.report.id if self.report else None
+        error.add_note(f"Saga {saga_id}: {self.notice}")
         return error
 
 
@@ -154,8 +157,8 @@ class Served:
 
     Attributes:
         name: The name of the turn's runs in the positions of their calls.
-        continues: Whether it starts from a checkpoint of an earlier run of its turn.
-        is_lost: Whether the saga has given it up, or will. It must then leave the saga to the next run.
+        continues: Whether the run starts from a checkpoint of an earlier run of its turn.
+        is_lost: Whether the saga has given this run up, or will. The run must then leave the saga to the next run.
         undeclared: By the path of their task, the undeclared tools that a later run would call again.
     """
 
@@ -173,7 +176,7 @@ class Reader(Protocol):
     """A LangGraph thread on which a transaction has run, and which learns how that transaction ends."""
 
     async def mark(self, caller: Caller) -> None:
-        """Let later runs of the thread know that it has a saga."""
+        """Record in the thread that it has a saga, so that its later runs ask Temporal about that saga."""
 
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Bring the thread's messages up to date with the transaction's end."""
@@ -183,22 +186,27 @@ class Transaction:
     """The client's side of one saga. Its workflow starts with the first effect, or at once with an idempotency key.
 
     Attributes:
-        graph_tools: The tools of the graph that it runs.
-        earlier: What its thread has spent and read before.
-        carried: What counts of the saga whose run it finishes, if that has stopped after its pivot.
+        state: ``Running``, and ``Finished`` once the run or block has ended.
+        remote: The handle to the saga. A run that continues an earlier saga replaces it.
+        memo: The calls that were made, so that a repeat of a call gets its result.
+        graph_tools: The tools of the graph that is running.
+        reads: What the run has read, as far as the policy needs to know.
+        decisions: The model calls and local refusals that the next request reports to the saga.
         active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
-        threads: The threads that it has run on.
-        remains: What those threads must not do again.
-        thread_id: The thread of its first run that has one.
-        asked_in_words: By run, the approval for which it waits, with ``approvals="text"``.
-        key: The idempotency key by which it has found its saga.
-        first: If it repeats a request, the outcome of the first. It then makes no call.
-        answer: What a repeat of its request will get.
-        shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
-        served: Set if a worker makes its run for a turn.
-        recorder: Set if its run is recorded or replayed.
-        model_calls: How many ``TurnMiddleware`` has counted since the user's last message.
-        save_reads: Stores what its reads mean for the policy, while it runs a graph that has a thread.
+        thread_id: The thread of the first run that has one.
+        threads: The threads on which the transaction has run.
+        earlier: What the thread has spent and read in its earlier sagas.
+        remains: The effects that those sagas have failed to undo, and which must not be made again.
+        carried: If the run was resumed after the pivot of another saga, that saga's calls and expenses.
+        asked_in_words: With ``approvals="text"``, the approval for which each graph run waits, by the run's name.
+        key: The request's idempotency key, if it has one.
+        first: If that key was used before, the outcome of the first request. This transaction then makes no call.
+        answer: What a later request with the same key will get.
+        served: Set if a worker makes the run for a turn.
+        recorder: Set if the run is recorded or replayed.
+        shown_undos: The numbers of the steps whose undos a ``custom`` stream has shown; None without such a stream.
+        model_calls: How many model calls ``TurnMiddleware`` has counted since the user's last message.
+        save_reads: While a graph with a thread runs, the function that stores what the policy has learned from reads.
     """
 
     def __init__(
@@ -206,26 +214,35 @@ class Transaction:
     ) -> None:
         self.engine = engine
         self.options = options
+        self._lease = lease
+        self._resume_within = resume_within
+
+        self.state: Running | Finished = Running()
+        self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.memo = CallMemo()
         self.graph_tools = GraphTools()
         self.reads = Reads(self.graph_tools)
-        self._lease, self._resume_within = lease, resume_within
-        self.state: Running | Finished = Running()
-        self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
-        self.earlier, self.carried = SessionState(), Carried()
+        self.decisions = Decisions(engine)
         self.active_runs: set[object] = set()
+
         self.thread_id = ""
         self.threads: dict[object, Reader] = {}
-        self.remains, self.decisions = Remains(), Decisions(engine)
+        self.earlier = SessionState()
+        self.remains = Remains()
+        self.carried = Carried()
         self.asked_in_words: dict[str, SpokenQuestion] = {}
+
         self.key: str | None = None
         self.first: FirstOutcome | None = None
         self.answer: JsonObject = {}
-        self.shown_undos: set[int] | None = None
+
         self.served: Served | None = None
         self.recorder: Recorder | None = None
+        self.shown_undos: set[int] | None = None
         self.model_calls = 0
         self.save_reads: Work[None] | None = None
+
+        # The tools that were prepared for a step, and the names of those that a script may call.
         self._tools: dict[str, Definition] = {}
         self._script_tools: set[str] = set()
         self._principal: Principal | None = None
@@ -233,12 +250,12 @@ class Transaction:
 
     @property
     def is_finished(self) -> bool:
-        """Whether its run or block has ended."""
+        """Whether the run or block has ended."""
         return isinstance(self.state, Finished)
 
     def fail(self, error: BaseException | None) -> None:
-        """Keep the transaction from committing. Only the first error is kept."""
-        if self.state == Running():
+        """Keep the transaction from committing. Only the first error counts, and none after the run has ended."""
+        if isinstance(self.state, Running) and self.state.failure is None:
             self.state = Running(error)
 
     def show(self, event: JsonObject) -> None:
@@ -248,15 +265,26 @@ class Transaction:
                 get_stream_writer()(event)
 
     async def mark_threads(self, caller: Caller) -> None:
-        """Tell its threads that they have a saga. Call it before any request that may start the saga."""
+        """Record in the transaction's threads that they have a saga. Call this before any request that may start it.
+
+        A run on a thread without that mark does not ask Temporal about earlier sagas, and so would miss this one.
+        """
         for thread in [*self.threads.values()]:
             await thread.mark(caller)
 
     def next_deadline(self) -> datetime | None:
         """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
-        effects, keep_open = self.memo.effects(), None if self.options.dry_run else self.options.keep_open
-        # After its pivot, neither silence nor a later failure could undo it.
-        if keep_open is None or self.memo.decision != Wish() or not effects or any(e.pivots for e in effects):
+        keep_open = self.options.keep_open
+        if keep_open is None or self.options.dry_run:
+            return None
+        if self.memo.decision != Wish():
+            # The agent has asked for a commit or an abort, or a check has failed.
+            return None
+        effects = self.memo.effects()
+        if not effects:
+            return None
+        if any(effect.pivots for effect in effects):
+            # Staying open has no use after the pivot: neither silence nor a later failure could undo the saga.
             return None
         return datetime.now(UTC) + keep_open
 
@@ -265,7 +293,9 @@ class Transaction:
         return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
 
     async def claim(self, request: Request, caller: Caller) -> None:
-        """Start the saga of a request; or, if the request is a repeat, wait for the outcome of the ``first``.
+        """Start the saga of a request with an idempotency key. If the key was used before, wait for that outcome.
+
+        In the second case ``first`` is set, and the run gets the recorded results in place of making its calls.
 
         Raises:
             IdempotencyError: The key was used for another request.
@@ -275,20 +305,24 @@ class Transaction:
             raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
         if self.options.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
-        key, principal = request.key, request.principal
+
         start = OpenTransaction(
             lease=self._lease,
             policy=self.options.policy or Policy(),
-            principal=principal,
+            principal=request.principal,
             thread=self.thread_id,
             rollback=self.options.rollback,
         )
         try:
             self.remote, self.first = await claim(self.engine, request, start, caller)
         except RPCError as error:
-            raise TemporalUnreachable(f"request {key!r} was not run, as Temporal does not answer ({error})") from error
-        self.key, self._principal = key, principal
-        if self.first is None and not self.is_finished:  # If the run was cancelled meanwhile, the lease runs out.
+            message = f"request {request.key!r} was not run, as Temporal does not answer ({error})"
+            raise TemporalUnreachable(message) from error
+
+        self.key = request.key
+        self._principal = request.principal
+        # If the run was cancelled while we waited, nothing would end the saga. So we let its lease run out.
+        if self.first is None and not self.is_finished:
             await self.remote.hold()
 
     def join(self, inner: TransactionOptions) -> None:
@@ -318,7 +352,8 @@ class Transaction:
 
     def check_open(self) -> None:
         """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""
-        ended, failure = self.remote.ended, self.state.failure
+        ended = self.remote.ended
+        failure = self.state.failure
         if ended is not None and ended.report.state is not SagaState.COMMITTED:
             raise SagaRolledBack(ended.report) from failure
         if isinstance(failure, Exception):
@@ -326,10 +361,12 @@ class Transaction:
 
     def prepare(self, definition: Definition) -> None:
         """Check before a step that its tool could be undone, and apply the options. Raises ``CountermandError``."""
-        tool, policy = definition.tool, self.options.policy or Policy()
-        for each in definition.script_tools:
-            self._script_tools.add(each.tool.name)
-            self.prepare(each)
+        tool = definition.tool
+        policy = self.options.policy or Policy()
+        for script_tool in definition.script_tools:
+            self._script_tools.add(script_tool.tool.name)
+            self.prepare(script_tool)
+
         if self.is_finished:
             raise NoTransaction(tool.name)
         self._check_namesake(definition)
@@ -343,7 +380,9 @@ class Transaction:
             )
         if unknown := policy.ruled_tools - namesakes.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
-        if self.apply_options() == ANONYMOUS and definition.needs_principal:
+
+        principal = self.apply_options()
+        if definition.needs_principal and principal == ANONYMOUS:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
@@ -354,9 +393,11 @@ class Transaction:
         return self.graph_tools.is_own(tool_name) or self.engine.activities.known.is_shared(tool_name)
 
     def _check_namesake(self, definition: Definition) -> None:
-        """Refuse a second tool with the same name, unless it does not matter which of them the saga finds by that name.
+        """Raise ``ToolDeclarationError`` if the saga has used another tool of the same name, and could confuse the two.
 
-        It does not for the file tools of two folders, which share their undo and their probe.
+        A saga finds an undo or a probe by its tool's name, so two tools may share a name only if they share those
+        functions, as the file tools of two folders do. A queued or scripted call is itself found by name, and could
+        run the wrong tool.
         """
         tool = definition.tool
         first = self._tools.setdefault(tool.name, definition)
@@ -369,14 +410,18 @@ class Transaction:
     def apply_options(self) -> Principal:
         """Fix the principal and policy with which the saga starts, and return the principal.
 
-        Call it within a task: only there is LangGraph's runtime known, from which a function may take the principal.
+        Call this within a graph's task. The ``principal`` option may be a function of LangGraph's runtime, which is
+        known only there.
         """
         source = self.options.principal
-        return self.act_for(source(get_runtime()) if callable(source) else source or self.remote.start.principal)
+        if callable(source):
+            return self.act_for(source(get_runtime()))
+        return self.act_for(source or self.remote.start.principal)
 
     def act_for(self, principal: Principal) -> Principal:
-        """Like ``apply_options``, with a principal that is known."""
+        """Set the input with which the saga will start; or, once it has started, check that it has this principal."""
         if self.memo.finishes:
+            # The rest of a run belongs to the principal of its first saga. Check that before ``start`` is replaced.
             self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
@@ -397,7 +442,7 @@ class Transaction:
         """Adopt the principal of a saga that is taken over. The transaction fails if it was given another one."""
         self.remote.start = self.remote.start.model_copy(update={"principal": principal})
         if isinstance(self.options.principal, Principal):
-            # The run may commit without another call.
+            # Checked now, because the run may commit without another call, which would check it.
             try:
                 self.check_principal(self.options.principal)
             except CountermandError as error:
@@ -410,15 +455,21 @@ class Transaction:
 
     @property
     def needs_saga(self) -> bool:
-        """Whether its workflow has not started, although a run that resumes this one would need what it knows."""
-        knows_something = not self.memo.is_empty or self.reads.read_untrusted or self.decisions.announce_step
-        return knows_something and not (self.remote.started or self.remote.ended)
+        """Whether the saga's workflow has to be started before a pause, although no call has reached it.
+
+        The saga keeps the notes for the run that resumes this one. That run must learn of refused calls, of untrusted
+        reads, and of the model calls that have chosen its next effect.
+        """
+        if self.remote.started or self.remote.ended:
+            return False
+        return not self.memo.is_empty or self.reads.read_untrusted or self.decisions.announce_step
 
     async def begin(self, find_principal: Callable[[], Awaitable[Principal]], caller: Caller) -> None:
-        """Start the saga before its first step. ``find_principal`` is needed if no task has told the principal."""
+        """Start the saga without a step. ``find_principal`` is used if no task has applied the options yet."""
         if self._principal is None:
             self.act_for(await find_principal())
         await self.mark_threads(caller)
+        # Runs that resume the same checkpoint share one saga, so another run may have started it.
         with suppress(WorkflowAlreadyStartedError):
             await self.remote.begin()
         await self.remote.hold()
@@ -426,199 +477,45 @@ class Transaction:
     async def save(self, *, pause: bool = False) -> None:
         """Send the memo to the saga, if there is one. With ``pause``, the saga then waits to be resumed."""
         if self.remote.started:
-            await self._pause(self._resume_within if pause else None)
+            await self._send_notes(self._resume_within if pause else None)
 
-    async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
+    async def pause_for_message(self) -> None:
+        """Send the memo to the saga, which then waits for its thread's next message, for the time of ``keep_open``."""
+        await self._send_notes(self.options.keep_open, for_message=True)
+
+    async def _send_notes(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
+        """Send all that a resuming run has to know. Without a ``deadline``, the saga only stores it, and stays ours."""
         async with self.decisions.sending() as decisions:
             with self.memo.sending() as notes:
                 seen = self.reads.state()
-                await self.remote.pause(
-                    Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
-                )
+                pause = Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
+                await self.remote.pause(pause)
 
-    async def finish(self, error: BaseException | None, caller: Caller) -> Finished:
-        """Commit, roll back or pause, after a run or block that ended with ``error``.
+    async def showing_undos(self, request: Awaitable[T], caller: Caller, *, expects_rollback: Callable[[], bool]) -> T:
+        """Wait for a request to the saga, and meanwhile show its undos in the run's stream as they happen.
 
-        Raises:
-            CountermandError: The saga's end is not known.
+        The reply comes only when the whole rollback is done, so we poll the saga while a rollback is expected.
         """
-        remote, failure = self.remote, error or self.state.failure
-        self.state = Finished(self.state.failure)
-        if self.served and (self.served.is_lost or isinstance(self.state.failure, TemporalUnreachable)):
-            return self.state
-        if self.first is not None:
-            failure = failure or self.first.left_over()
-            self.state = Finished(failure, None if failure else self.first.report)
-            return self.state
-        if failure is None and remote.ended is None and self.memo.paused and not self.active_runs:
-            # A node that has timed out may have left a call running, and its loop may close once this returns.
-            await remote.finish_calls()
-            await self.save(pause=True)
-            self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
-            return self.state
-        cause = self._why_not_commit(failure)
-        deadline = self.next_deadline() if (cause is None or cause.kept) and remote.ended is None else None
-        if deadline and (report := await remote.status()).state is SagaState.OPEN:
-            await self._pause(self.options.keep_open, for_message=True)
-            self.state = Finished(None, report, open_until=deadline)
-            return self.state
-        report = await self._end(cause, error, caller)
-        finished = self.state = await self._finished(report, cause)
-        # A thread that does not learn of a rollback would go on telling its user that the effects exist.
-        caller.is_optional = True
-        for thread in self.threads.values():
-            try:
-                await thread.learn(replace(finished, failure=failure), caller)
-            except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
-                logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
-        if self.memo.finishes:
-            if cause is None and report is not None and report.state not in LASTING:
-                cause = report.cause
-            self.state = await self._finished(
-                await self._end_first_part(None if cause and cause.kept else cause), cause
-            )
-        return self.state
 
-    async def _finished(self, report: SagaReport | None, cause: Cause | None) -> Finished:
-        if report is not None and report.state is not SagaState.COMMITTED:
-            # The saga may have been stopped for another reason, just before this one has reached it.
-            is_for_flaw = bool(cause and cause.kept and report.cause and report.cause.message == cause.message)
-            has_only_flaw = is_for_flaw and report.state is SagaState.KEPT
-            return Finished(self.state.failure, report, await notice_of(self.engine, report), has_only_flaw)
-        for refusal in map(masked_for_log, self.memo.refusals() if report else ()):
-            logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
-        return Finished(self.state.failure, report)
-
-    async def _end_first_part(self, cause: Cause | None) -> SagaReport:
-        """Commit the saga that this one ``finishes`` unless there is a ``cause`` against it; report both as one."""
-        if cause is None:
-            await self.saga(self.memo.finishes).finish_by(self.remote.id)
-        report = await report_of_run(await self.engine.client(), self.memo.finishes)
-        return report.model_copy(update={"cause": cause}) if cause and report.cause else report
-
-    async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
-        """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""
-
-        async def look() -> None:
+        async def poll() -> None:
             while self.shown_undos is not None:
-                await asyncio.sleep(_LOOK_FOR_UNDOS)
-                if expected():
-                    with suppress(CountermandError):  # The request reports an outage.
+                await asyncio.sleep(_UNDO_POLL)
+                if expects_rollback():
+                    with suppress(CountermandError):  # In an outage, the request itself raises.
                         self.show_undos(await self.remote.status(), caller)
 
-        looking = asyncio.create_task(look())
+        polling = asyncio.create_task(poll())
         try:
             return await request
         finally:
-            looking.cancel()
+            polling.cancel()
 
     def show_undos(self, report: SagaReport, caller: Caller) -> None:
-        """Send an event for each undo that is done, once."""
+        """Send an event to the run's stream for each finished undo that it has not shown yet, in the undos' order."""
         shown = self.shown_undos
+        if shown is None:
+            return
         for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
-            if step.was_undone and shown is not None and step.no not in shown:
+            if step.was_undone and step.no not in shown:
                 shown.add(step.no)
                 caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})
-
-    async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
-        remote = self.remote
-        # Only its key has started the saga, so that the run ends as one without a saga would.
-        has_failed_check = bool(self.memo.decision.failed_check)
-        in_vain = cause is not None and self.key is not None and not (self.memo.entries or has_failed_check)
-        cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
-        if remote.started and remote.ended is None:
-            try:
-                if cause and self._has_notes_for_failure():
-                    await self.save()
-                async with self.decisions.sending() as decisions:
-                    await self.showing_undos(remote.end(cause, self.answer, decisions), caller, lambda: cause)
-            except CountermandError as problem:
-                if isinstance(error, Exception | None):
-                    # The caller's own error would not say that effects may remain.
-                    raise problem from error or problem.__cause__
-                error.add_note(str(problem))
-        if remote.ended is not None:
-            self.show_undos(remote.ended.report, caller)
-            return None if in_vain else remote.ended.report
-        if error is not None or (self.state.failure is not None and not has_failed_check):
-            return None
-        if remote.started:
-            raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
-        if cause is None or not (self.memo.entries or has_failed_check) or self.memo.finishes:
-            return None
-        # None of its calls has reached Temporal.
-        cause = cause.model_copy(update={"undeclared": tuple(sorted(self.memo.undeclared))})
-        return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
-
-    def _has_notes_for_failure(self) -> bool:
-        """Whether the saga needs the newest notes if it does not commit: for its report, or for a later resume."""
-        has_pivot = any(entry.pivots for entry in self.memo.entries)
-        return has_pivot or bool(self.memo.undeclared) or not self.options.is_strict
-
-    def _why_not_commit(self, error: BaseException | None) -> Cause | None:
-        """Return why the saga can't commit. If that cause is ``kept``, nothing is undone for it."""
-        decision = self.memo.decision
-        if isinstance(error, Exception) and not decision.failed_check:
-            return _cause_of(error)
-        if not isinstance(error, Exception | None):
-            return _STOPPED
-        if decision.failed_check:
-            return Cause(kind=CauseKind.CHECK, message=decision.failed_check)
-        if decision.abort_reason:
-            return Cause(kind=CauseKind.ABORTED, message=decision.abort_reason)
-        if flaw := self._flaw():
-            may_stay = not self.options.is_strict and self.remote.started and bool(self.memo.effects())
-            return flaw.model_copy(update={"kept": may_stay})
-        return self._why_refused() or (None if self.remote.started else self._why_incomplete())
-
-    def _flaw(self) -> Cause | None:
-        """Return what is missing from a run that has returned without an error."""
-        memo = self.memo
-        if self.active_runs or memo.is_midway():
-            return _STOPPED
-        if cause := self.why_unfinished():
-            return cause
-        if message := memo.why_misjudged():
-            return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=memo.advice_on_forgotten())
-        return None
-
-    def _why_refused(self) -> Cause | None:
-        refused = self.memo.refused()
-        if not refused or not self.options.is_strict:
-            return None
-        first = refused[0]
-        message = first.refusal or f"{first.tool} was interrupted, and the run has ended without it"
-        return self._stopped_by(CauseKind.REFUSED, message, self.memo.advice_on(first))
-
-    def why_unfinished(self) -> Cause | None:
-        """Return why the run was not seen to finish; None if no agent has stopped early, and no task still waits."""
-        unfinished = self.memo.unfinished
-        if unfinished.stops:
-            stop = unfinished.stops[0]
-            return self._stopped_by(CauseKind.ABORTED, stop.reason, stop.advice)
-        if unfinished.waiting:
-            message = f"the run was paused at {unfinished.waiting[0]}, and has ended without continuing there"
-            return self._stopped_by(CauseKind.NOT_COMMITTED, message, KEEP_NODES)
-        return None
-
-    def _stopped_by(self, kind: CauseKind, message: str, advice: str) -> Cause:
-        """A cause of that kind, unless there is nothing to undo: the graph's own answer is then still true."""
-        if not self.memo.effects():
-            return Cause(kind=CauseKind.NO_EFFECT, message=message)
-        return Cause(kind=kind, message=message, advice=advice)
-
-    def _why_incomplete(self) -> Cause | None:
-        """Apply ``all_or_none`` to the first part of a run whose rest has no step, and so no workflow that would."""
-        try:
-            check_complete(self.options.policy or Policy(), self.carried.tools)
-        except PolicyRefused as refusal:
-            return Cause(kind=CauseKind.POLICY, message=str(refusal))
-        return None
-
-
-def _cause_of(error: Exception) -> Cause:
-    """Why a run that has raised this error is rolled back."""
-    if isinstance(error, SagaFailed):
-        return error.cause
-    kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
-    return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))

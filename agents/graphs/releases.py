@@ -11,10 +11,10 @@ from langchain_core.runnables import RunnableConfig
 
 from countermand.agents.calls.arguments import mismatched_names
 from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.closing import KEEP_NODES
 from countermand.agents.calls.entries import Entry
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
-from countermand.agents.calls.transaction import KEEP_NODES
 from countermand.agents.graphs.threads import Thread
 from countermand.saga.model.errors import IncompatibleRelease
 from countermand.tools.langchain import namesakes

@@ -22,6 +22,7 @@ from langgraph.types import Command, Interrupt
 
 from countermand.agents.calls.approvals import addressed, decisions_in, is_approval, is_in_words
 from countermand.agents.calls.caller import Caller, blocking
+from countermand.agents.calls.closing import finish, why_unfinished
 from countermand.agents.calls.langgraph_internals import (
     LENIENT_RESUME,
     awaited_nodes,
@@ -367,7 +368,7 @@ class Run:
             await self._before_commit(caller)
 
     async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
-        finished = await self.transaction.finish(error if is_failure(error) else None, caller)
+        finished = await finish(self.transaction, error if is_failure(error) else None, caller)
         if finished.report or finished.paused:
             await self._save_recording()
         if finished.report is not None:
@@ -402,7 +403,7 @@ class Run:
             # The check would look for effects that a dry run has not had, or that a later message may add.
             return False
         has_failed = transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason
-        will_be_undone = self.owns and transaction.options.is_strict and memo.effects() and transaction.why_unfinished()
+        will_be_undone = self.owns and transaction.options.is_strict and memo.effects() and why_unfinished(memo)
         return not (has_failed or will_be_undone)
 
     async def _check_session(self, thread: Thread, caller: Caller) -> None:

@@ -5,6 +5,7 @@ from datetime import datetime
 from functools import partial
 from typing import Self
 
+from countermand.agents.calls import closing
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
@@ -98,7 +99,7 @@ class TransactionBlock:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
-            finish = partial(self._transaction.finish, error if is_failure(error) else None)
+            finish = partial(closing.finish, self._transaction, error if is_failure(error) else None)
             _conclude(SyncCaller(self._transaction.engine.submit, finish).wait(), error)
 
     async def __aenter__(self) -> Self:
@@ -108,7 +109,7 @@ class TransactionBlock:
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
-            finish = partial(self._transaction.finish, error if is_failure(error) else None)
+            finish = partial(closing.finish, self._transaction, error if is_failure(error) else None)
             _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait_for_cleanup(), error)
 
     def _leave(self, error: BaseException | None) -> bool:

@@ -37,11 +37,11 @@ AGENTS = {
             "                return False\n        return True",
         ),
     ),
-    "a forgotten effect is committed": SeedMutation(
-        202, Change("agents/calls/transaction.py", "if message := memo.why_misjudged():", "if message := '':")
+    "a lost effect is committed": SeedMutation(
+        202, Change("agents/calls/closing.py", "if lost := memo.lost_effects():", "if lost := []:")
     ),
     "a refused call is committed": SeedMutation(
-        13, Change("agents/calls/transaction.py", "return self._why_refused() or (", "return (")
+        13, Change("agents/calls/closing.py", "return _why_refused(transaction) or ", "return ")
     ),
     "a retry keeps the calls of its children": SeedMutation(
         10, Change("agents/calls/children.py", "lambda child: is_retry or not self", "lambda child: not self")

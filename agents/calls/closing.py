@@ -1,0 +1,343 @@
+"""Decides the outcome of a transaction whose run or block has ended, and carries that decision out.
+
+A run that returns has not always done its work, because a graph can swallow errors and refusals. So the saga commits
+only if nothing speaks against it. With the default ``rollback="on_refusal"``::
+
+    the run has raised an error, or was cancelled           roll back
+    the run was interrupted                                 pause the saga, until another run resumes it
+    the agent has aborted, or the ``check`` has failed      roll back
+    the run has a flaw                                      roll back
+    a call is still refused                                 roll back
+    none of these                                           commit; with ``keep_open``, wait for the next message
+
+A *flaw* is a gap in the work of a run that has returned without an error: an agent has stopped early, a call is still
+running, or the graph has lost track of an effect. With another ``rollback`` option, a refusal does not count, and a
+flaw ends the saga as ``kept``: its effects stay, but it has not committed.
+
+The coroutines run on the engine's loop.
+"""
+
+from dataclasses import replace
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.notices import notice_of
+from countermand.agents.calls.repeats import FirstOutcome, report_of_run
+from countermand.agents.calls.transaction import Finished, Transaction, logger
+from countermand.saga.model.errors import CountermandError, PolicyRefused, SagaFailed, TemporalUnreachable, ToolRefused
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.limits import check_complete
+
+KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
+
+_STOPPED = Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
+
+
+async def finish(transaction: Transaction, error: BaseException | None, caller: Caller) -> Finished:
+    """Commit, roll back or pause a transaction, after its run or block has ended with ``error``.
+
+    Raises:
+        CountermandError: The saga's outcome is not known.
+    """
+    failure = error or transaction.state.failure
+    # From here on, code that the run has left behind can start no further call.
+    transaction.state = Finished(transaction.state.failure)
+
+    if _is_left_to_next_run(transaction):
+        return transaction.state
+    if transaction.first is not None:
+        transaction.state = _outcome_of_repeat(transaction.first, failure)
+        return transaction.state
+
+    was_interrupted = bool(transaction.memo.paused) and not transaction.active_runs
+    if was_interrupted and failure is None and transaction.remote.ended is None:
+        transaction.state = await _pause(transaction)
+        return transaction.state
+
+    cause = _why_not_commit(transaction, failure)
+    effects_stay = cause is None or cause.kept
+    if effects_stay and (kept_open := await _keep_open(transaction)):
+        transaction.state = kept_open
+        return transaction.state
+
+    report = await _end_saga(transaction, cause, error, caller)
+    transaction.state = await _describe_outcome(transaction, report, cause)
+    await _inform_threads(transaction, replace(transaction.state, failure=failure), caller)
+    if transaction.memo.finishes:
+        transaction.state = await _end_first_part(transaction, report, cause)
+    return transaction.state
+
+
+def _is_left_to_next_run(transaction: Transaction) -> bool:
+    """Whether this is a served run that has lost touch with its turn. The turn starts another run for the same saga."""
+    if transaction.served is None:
+        return False
+    return transaction.served.is_lost or isinstance(transaction.state.failure, TemporalUnreachable)
+
+
+def _outcome_of_repeat(first: FirstOutcome, failure: BaseException | None) -> Finished:
+    """The outcome of a request whose idempotency key was used before. Such a request has no saga of its own to end."""
+    failure = failure or first.error_if_partly_repeated()
+    if failure:
+        return Finished(failure)
+    return Finished(None, first.report)
+
+
+async def _pause(transaction: Transaction) -> Finished:
+    """Leave the saga of an interrupted run open, for the run that will resume it."""
+    remote = transaction.remote
+    # A node that has timed out may have left a call running, and the caller's loop may close once we return.
+    await remote.finish_calls()
+    await transaction.save(pause=True)
+    report = await remote.status() if remote.started else None
+    return Finished(None, report, paused=True)
+
+
+async def _keep_open(transaction: Transaction) -> Finished | None:
+    """Let the saga wait for its thread's next message, if ``keep_open`` applies. Returns None if it has to end now."""
+    if transaction.remote.ended is not None:
+        return None
+    deadline = transaction.next_deadline()
+    if deadline is None:
+        return None
+    report = await transaction.remote.status()
+    if report.state is not SagaState.OPEN:
+        return None
+    await transaction.pause_for_message()
+    return Finished(None, report, open_until=deadline)
+
+
+# Ending the saga.
+
+
+async def _end_saga(
+    transaction: Transaction, cause: Cause | None, error: BaseException | None, caller: Caller
+) -> SagaReport | None:
+    """Commit the saga, or stop it for a ``cause``. Returns its report; None if the run ends as one without a saga."""
+    remote = transaction.remote
+    memo = transaction.memo
+    has_nothing_to_report = not (memo.entries or memo.decision.failed_check)
+
+    # An idempotency key starts the saga before any call. If the run then fails without having made a call, its caller
+    # gets what it would have got without a key: no report.
+    is_unused = False
+    if cause is not None and transaction.key is not None and has_nothing_to_report:
+        is_unused = True
+        cause = cause.model_copy(update={"kind": CauseKind.NO_EFFECT})
+
+    if remote.started and remote.ended is None:
+        await _send_end(transaction, cause, error, caller)
+    if remote.ended is not None:
+        transaction.show_undos(remote.ended.report, caller)
+        return None if is_unused else remote.ended.report
+
+    # Temporal has no report. If the caller gets an error anyway, it needs none.
+    if error is not None:
+        return None
+    if transaction.state.failure is not None and not memo.decision.failed_check:
+        return None
+    if remote.started:
+        raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
+    if cause is None or has_nothing_to_report or memo.finishes:
+        return None
+
+    # No call has reached Temporal, as when all had invalid arguments. The caller must still learn of the cause.
+    cause = cause.model_copy(update={"undeclared": tuple(sorted(memo.undeclared))})
+    return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
+
+
+async def _send_end(transaction: Transaction, cause: Cause | None, error: BaseException | None, caller: Caller) -> None:
+    """Send the request that ends the saga, and wait for its outcome. ``error`` is what the run itself has raised."""
+    remote = transaction.remote
+    try:
+        if cause and _needs_notes_after_failure(transaction):
+            await transaction.save()
+        async with transaction.decisions.sending() as decisions:
+            ending = remote.end(cause, transaction.answer, decisions)
+            await transaction.showing_undos(ending, caller, expects_rollback=lambda: cause is not None)
+    except CountermandError as problem:
+        if error is None or isinstance(error, Exception):
+            # Raised in place of the run's own error, which would not say that effects may remain.
+            raise problem from error or problem.__cause__
+        # A cancellation or a Ctrl-C has to propagate as it is.
+        error.add_note(str(problem))
+
+
+def _needs_notes_after_failure(transaction: Transaction) -> bool:
+    """Whether a saga that does not commit needs the memo's latest changes. If not, we save that round trip.
+
+    Its report names the undeclared tools. And if its effects stay, after a pivot or by the ``rollback`` option, a later
+    run may resume it from those notes.
+    """
+    has_pivot = any(entry.pivots for entry in transaction.memo.entries)
+    return has_pivot or bool(transaction.memo.undeclared) or not transaction.options.is_strict
+
+
+async def _describe_outcome(transaction: Transaction, report: SagaReport | None, cause: Cause | None) -> Finished:
+    """Build the final state from the saga's report. ``cause`` is what this process had against a commit."""
+    failure = transaction.state.failure
+    if report is None:
+        return Finished(failure)
+
+    if report.state is SagaState.COMMITTED:
+        for refusal in transaction.memo.refusals():
+            logger.warning("saga %s committed without a call that was refused: %s", report.id, masked_for_log(refusal))
+        return Finished(failure, report)
+
+    has_only_flaw = False
+    if report.state is SagaState.KEPT and cause is not None and cause.kept:
+        # Something else may have stopped the saga just before our request arrived. Its cause is then not ours.
+        has_only_flaw = report.cause is not None and report.cause.message == cause.message
+    return Finished(failure, report, await notice_of(transaction.engine, report), has_only_flaw)
+
+
+async def _inform_threads(transaction: Transaction, finished: Finished, caller: Caller) -> None:
+    """Add the outcome to the transaction's conversations. Otherwise a model would still say that the effects exist."""
+    # This matters most after a cancellation, when the caller has left.
+    caller.continues_after_leaving = True
+    for thread in transaction.threads.values():
+        try:
+            await thread.learn(finished, caller)
+        except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
+            logger.info("the thread of saga %s learns of its end in its next run: %r", transaction.remote.id, problem)
+
+
+async def _end_first_part(transaction: Transaction, rest: SagaReport | None, cause: Cause | None) -> Finished:
+    """Return the joint outcome of a run that has two sagas, and commit the first if the second has succeeded.
+
+    The first saga has stopped after its pivot, and the run was then resumed in this transaction. ``rest`` is the report
+    of this transaction's saga, and ``cause`` is what this process had against its commit.
+    """
+    if cause is None and rest is not None and rest.state not in LASTING:
+        # The saga itself has refused to commit.
+        cause = rest.cause
+
+    first_id = transaction.memo.finishes
+    effects_stay = cause is None or cause.kept
+    if effects_stay:
+        await transaction.saga(first_id).finish_by(transaction.remote.id)
+
+    report = await report_of_run(await transaction.engine.client(), first_id)
+    if not effects_stay and report.cause:
+        report = report.model_copy(update={"cause": cause})
+    return await _describe_outcome(transaction, report, cause)
+
+
+# The reasons against a commit.
+
+
+def _why_not_commit(transaction: Transaction, error: BaseException | None) -> Cause | None:
+    """Return the most serious reason against a commit, if there is any. For a ``kept`` cause, nothing is undone."""
+    decision = transaction.memo.decision
+    is_cancelled = error is not None and not isinstance(error, Exception)
+    if is_cancelled:
+        return _STOPPED
+    if decision.failed_check:
+        # This comes before the error, which a check that raises has caused itself.
+        return Cause(kind=CauseKind.CHECK, message=decision.failed_check)
+    if isinstance(error, Exception):
+        return _cause_of(error)
+    if decision.abort_reason:
+        return Cause(kind=CauseKind.ABORTED, message=decision.abort_reason)
+
+    if flaw := _find_flaw(transaction):
+        has_effects = transaction.remote.started and bool(transaction.memo.effects())
+        return flaw.model_copy(update={"kept": has_effects and not transaction.options.is_strict})
+    return _why_refused(transaction) or _why_incomplete(transaction)
+
+
+def _cause_of(error: Exception) -> Cause:
+    """Why a run that has raised this error is rolled back."""
+    if isinstance(error, SagaFailed):
+        return error.cause
+    kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
+    return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
+
+
+def _find_flaw(transaction: Transaction) -> Cause | None:
+    """Return what is missing from the work of a run that has returned without an error."""
+    memo = transaction.memo
+    if transaction.active_runs or memo.is_midway():
+        return _STOPPED
+    if cause := why_unfinished(memo):
+        return cause
+    if lost := memo.lost_effects():
+        message = f"the part of the run that called {lost[0].tool} failed, or was repeated without that call"
+        return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=_advice_on_lost_effects(memo))
+    return None
+
+
+def _advice_on_lost_effects(memo: CallMemo) -> str:
+    """Suggest ``may_end_early`` if the lost effects are those of an agent that has stopped early and was run again."""
+    for stop in memo.unfinished.continued:
+        if any(stop.is_in_graph_of(entry.position) for entry in memo.lost_effects()):
+            return f"{stop.reason}; {stop.advice}"
+    return ""
+
+
+def why_unfinished(memo: CallMemo) -> Cause | None:
+    """Return why the run was not seen to finish; None if no agent has stopped early, and no task still waits."""
+    unfinished = memo.unfinished
+    if unfinished.stops:
+        stop = unfinished.stops[0]
+        return _cause_by_effects(memo, CauseKind.ABORTED, stop.reason, stop.advice)
+    if unfinished.waiting:
+        message = f"the run was paused at {unfinished.waiting[0]}, and has ended without continuing there"
+        return _cause_by_effects(memo, CauseKind.NOT_COMMITTED, message, KEEP_NODES)
+    return None
+
+
+def _why_refused(transaction: Transaction) -> Cause | None:
+    """Return the first refusal that no later call has made up for, if refusals roll this transaction back."""
+    memo = transaction.memo
+    refused = memo.refused()
+    if not refused or not transaction.options.is_strict:
+        return None
+    first = refused[0]
+    message = first.refusal or f"{first.tool} was interrupted, and the run has ended without it"
+    return _cause_by_effects(memo, CauseKind.REFUSED, message, _advice_on_refusal(memo, first))
+
+
+def _advice_on_refusal(memo: CallMemo, refused: Entry) -> str:
+    """Suggest the declaration with which the run would have committed although this call was refused.
+
+    Say ``book(hotel="Ritz")`` was refused, and ``book(hotel="Plaza")`` then succeeded. The advice is to declare
+    ``alternatives=['hotel']``.
+    """
+    if_independent = 'if the calls of a run are independent, pass rollback="on_error"'
+    reactions = [entry for entry in memo.effects() if refused.identity in entry.after]
+    had_valid_arguments = bool(refused.args)
+    if not (reactions and had_valid_arguments):
+        return if_independent
+    fewest_differences = min((refused.differences(entry) for entry in reactions), key=len)
+    names = sorted(fewest_differences)
+    return f"if a later call of {refused.tool} may replace it, declare alternatives={names}; {if_independent}"
+
+
+def _cause_by_effects(memo: CallMemo, kind: CauseKind, message: str, advice: str) -> Cause:
+    """Build a cause of this kind; or of the kind ``NO_EFFECT``, if the run has had no effect.
+
+    A rollback that undoes nothing leaves the graph's own answer true, so the caller may still get that answer.
+    """
+    if not memo.effects():
+        return Cause(kind=CauseKind.NO_EFFECT, message=message)
+    return Cause(kind=kind, message=message, advice=advice)
+
+
+def _why_incomplete(transaction: Transaction) -> Cause | None:
+    """Check the policy's ``all_or_none`` here, if the transaction has no workflow that would check it at the commit.
+
+    This matters for a run that was resumed after its pivot and has made no further call. The calls of its first saga,
+    which are ``carried``, may still lack a tool that has to go with them.
+    """
+    if transaction.remote.started:
+        return None
+    try:
+        check_complete(transaction.options.policy or Policy(), transaction.carried.tools)
+    except PolicyRefused as refusal:
+        return Cause(kind=CauseKind.POLICY, message=str(refusal))
+    return None
