@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Seque
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from langchain_core.caches import BaseCache
 from langchain_core.globals import get_llm_cache, set_llm_cache
@@ -49,8 +49,6 @@ from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.isolation import isolated
 from countermand.testing.replacements import Replacements
 from countermand.testing.servers import DEADLINE
-
-T = TypeVar("T")
 
 _UNDO_ATTEMPTS = 3
 """An undo that fails this often has failed. A real saga would retry it for hours."""
@@ -90,7 +88,7 @@ class RecordedAnswers(BaseCache):
         with ExitStack() as stack:
             stack.callback(set_llm_cache, get_llm_cache())
             set_llm_cache(self)
-            for model in instances_of(BaseChatModel):
+            for model in _chat_models_in_process():
                 stack.enter_context(replacing(model, "disable_streaming", value=True))
                 stack.enter_context(replacing(model, "cache", None))
                 if getattr(model, "streaming", False):
@@ -208,9 +206,15 @@ def ready_to_play(graph: Graph, sagas: Countermand | None, *, served: bool) -> G
     return graph if wrapping_of(graph) else wrap(graph, wrapping)
 
 
-def instances_of(kind: type[T]) -> list[T]:
-    """All objects of a class in this process. A graph does not reveal the tools and models that its nodes use."""
-    return [found for found in gc.get_objects() if kind in type(found).__mro__]
+def _chat_models_in_process() -> list[BaseChatModel]:
+    """Find every chat model that exists in this process, by asking the garbage collector.
+
+    No public hook can do this job. A model bypasses LangChain's cache if it is called with ``stream()`` or has its own
+    ``cache=``, and only the model's fields can prevent that. A graph does not reveal the models that its nodes use. A
+    callback can't refuse these calls either: it gets the same arguments as for a call that the cache will answer.
+    """
+    # isinstance() would read ``__class__``, which runs the code of any lazy proxy among the objects.
+    return [found for found in gc.get_objects() if BaseChatModel in type(found).__mro__]
 
 
 @contextmanager

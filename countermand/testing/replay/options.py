@@ -5,6 +5,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from langchain_core.tools import BaseTool
+
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaState
 from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultPoint
@@ -27,6 +29,7 @@ class ReplayOptions:
 
     ending: SagaState | None = None
     real: Collection[str] = ()
+    tools: Collection[BaseTool] = ()
     state: Callable[[], object] | None = None
     fault: str = ""
     volatile: str = ""

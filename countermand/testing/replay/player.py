@@ -3,7 +3,7 @@
 import inspect
 import json
 import threading
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from difflib import unified_diff
@@ -16,20 +16,27 @@ from uuid import UUID
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import ensure_config
 from langchain_core.tools import BaseTool
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 from pydantic import JsonValue
 from typing_extensions import override
 
+from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.positions import Position
 from countermand.agents.calls.recorder import Recorder, ToolCall, for_recording, results_of
 from countermand.agents.calls.tool_code import running_tool
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.model.values import load
-from countermand.testing.playing import NotRecorded, error_of, instances_of, replacing
+from countermand.testing.playing import NotRecorded, error_of, replacing
 from countermand.testing.replacements import Replacements
 from countermand.testing.replay.bundle import Bundle, BundledStep
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.langchain.saga_tool import Invocation, SagaTool
+from countermand.tools.top_level import holders_of
+
+_HAS_STAND_IN = "countermand_stand_in"
+"""Marks a tool's metadata while the bundle answers for that tool. Callbacks get the metadata, but not the tool."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +66,7 @@ class Player(Recorder):
     Attributes:
         missing: A message about the first call without a recorded result; empty if there is none.
         models_started: The number of model calls that the graph has begun.
-        stand_ins: The patches on undeclared tools. Closing it restores their own code.
+        unreachable: A message about the first undeclared tool that was refused because it has no stand-in.
     """
 
     raise_error = True
@@ -70,7 +77,7 @@ class Player(Recorder):
         self.replacements = replacements
         self.missing = ""
         self.models_started = 0
-        self.stand_ins = ExitStack()
+        self.unreachable = ""
         self._bundle = bundle
         self._unused = [*bundle.runs.tool_calls]
         self._positions_of_writes: set[Position] = set()
@@ -150,16 +157,38 @@ class Player(Recorder):
         run_id = named["run_id"]
         if run_id not in self._undeclared or self.real.includes_undeclared(name) or running_tool.get():
             return
-        # LangChain has no hook that answers for a tool, and reads the tool's code only after this callback.
-        self._call_ids[run_id] = named.get("tool_call_id")
-        with self._lock:
-            namesakes = [tool for tool in instances_of(BaseTool) if vars(tool).get("name") == name]
-            for tool in namesakes:
-                if "_run" not in vars(tool):
-                    self.stand_ins.enter_context(replacing(tool, "_run", self._stand_in(tool, "_run")))
-                    self.stand_ins.enter_context(replacing(tool, "_arun", self._stand_in(tool, "_arun")))
-        if not namesakes:
-            self._fail(name, None)
+        if _HAS_STAND_IN in (named.get("metadata") or {}):
+            self._call_ids[run_id] = named.get("tool_call_id")
+            return
+
+        # The tool's own code would run next, and only an exception from this callback prevents that.
+        if name not in self._bundle.tools:
+            self._fail(name, self._undeclared[run_id].args)
+        self.unreachable = self.unreachable or (
+            f"{name} was not called: the bundle can't answer for an undeclared tool that is neither in a ToolNode nor "
+            "at the top level of a module. Pass the tool in tools=[...], or let it run with real= or --real"
+        )
+        raise NotRecorded(self.unreachable)
+
+    @contextmanager
+    def standing_in(self, graph: Graph, given: Iterable[BaseTool]) -> Generator[None]:
+        """Make the undeclared tools return their recorded results, for the duration of a block.
+
+        LangChain has no hook that answers for a tool, so each tool object gets a stand-in for its code. These objects
+        are the ``given`` ones, those in the graph's tool nodes, and those at the top level of a module.
+        """
+        holders = holders_of(*cast("tuple[type[object], ...]", (BaseTool, ToolNode, Pregel)))
+        top_level = [value for holder in holders for value in holder.values]
+        recorded_names = self._bundle.tools
+        with ExitStack() as stack:
+            for tool in _undeclared_tools_in([*given, graph, *top_level]):
+                metadata = tool.metadata or {}
+                is_answered = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
+                if is_answered and _HAS_STAND_IN not in metadata:
+                    stack.enter_context(replacing(tool, "metadata", metadata | {_HAS_STAND_IN: True}))
+                    stack.enter_context(replacing(tool, "_run", self._stand_in(tool, "_run")))
+                    stack.enter_context(replacing(tool, "_arun", self._stand_in(tool, "_arun")))
+            yield
 
     def _stand_in(self, tool: BaseTool, method: str) -> Callable[..., object]:
         code = getattr(tool, method)
@@ -219,6 +248,21 @@ class Player(Recorder):
         if expected is None:
             return None
         return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
+
+
+def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:
+    """Yield the undeclared tools among these values, and in the tool nodes and graphs among them."""
+    for value in values:
+        if isinstance(value, ToolNode):
+            yield from _undeclared_tools_in(value.tools_by_name.values())
+        elif isinstance(value, Pregel):
+            graph = cast("Graph", value)
+            for node in graph.nodes.values():
+                # ``subgraphs`` also has a graph that the node's function calls.
+                called = [inner for inner in cast("list[object]", node.subgraphs) if inner is not node.bound]
+                yield from _undeclared_tools_in([node.bound, *called])
+        elif isinstance(value, BaseTool) and not isinstance(value, SagaTool):
+            yield value
 
 
 def diff_of(recorded: JsonValue, current: JsonValue) -> str:

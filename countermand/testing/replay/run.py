@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import cast
 
+from langchain_core.tools import BaseTool
 from langgraph.store.memory import InMemoryStore
 
 from countermand.agents.calls.caller import blocking
@@ -36,6 +37,7 @@ def replay_bundle(
     *,
     ending: SagaState | str | None = None,
     real: Collection[str] = (),
+    tools: Collection[BaseTool] = (),
     state: Callable[[], object] | None = None,
     fault: str = "",
     volatile: str = "",
@@ -52,6 +54,8 @@ def replay_bundle(
         path: A bundle from ``countermand replay record``.
         ending: The state that the saga must reach, if not the recorded one. It must still make the recorded calls.
         real: The names of the tools that really run, or patterns such as ``*``. All others answer from the bundle.
+        tools: Undeclared tools for which the bundle answers, if they are neither in a ``ToolNode`` nor at the top level
+            of a module. The call of such a tool fails the test, before the tool runs, unless it is here or in ``real``.
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
         fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since
@@ -74,6 +78,7 @@ def replay_bundle(
     options = ReplayOptions(
         ending=SagaState(ending) if ending else None,
         real=real,
+        tools=tools,
         state=state,
         fault=fault,
         volatile=volatile,
@@ -117,7 +122,7 @@ class Replay:
                 stack.enter_context(self._answers.answering())
             reads = cast("Wrapping", wrapping_of(loaded)).options.reads
             player = Player(self._bundle, self._answers.replacements, self._options.real_tools(self._bundle, reads))
-            stack.enter_context(player.stand_ins)
+            stack.enter_context(player.standing_in(loaded, self._options.tools))
             injector = self._injector(sagas, player)
             async with playing(sagas, injector, RecordedProviders(player, sagas)) as client:
                 watched = WatchedRun(sagas, client, injector, before=await injector.state())
@@ -184,7 +189,7 @@ class Replay:
     def _difference(self, now: Bundle, player: Player, injector: FaultInjector) -> str:
         then = now if self._options.record else self._bundle
         comparison = Comparison(then, now, player, self._options.ending)
-        if injector.target is not None:
+        if injector.target is not None and not player.unreachable:
             return comparison.difference_up_to(injector.target.call.step_no)
         if difference := self._unrecorded_call(player) or comparison.first_difference():
             return difference
@@ -198,6 +203,8 @@ class Replay:
 
     def _unrecorded_call(self, player: Player) -> str:
         """Describe the first call of a tool or a model that the bundle has not answered; empty if there is none."""
+        if player.unreachable:
+            return player.unreachable
         if missing := player.missing or self._answers.missing:
             return f"{missing}\n{RECORD_AGAIN}"
         if player.models_started > self._answers.asked and not self._options.record:

@@ -41,6 +41,16 @@ from tests.support.own_graphs import settings_for
 KEY = "sk-live_abcdefghijklmnop1234"
 
 
+LOOKED_UP: list[str] = []
+
+
+@tool
+def look_up(item: str) -> str:
+    """An undeclared tool at the top level of a module."""
+    LOOKED_UP.append(item)
+    return item
+
+
 class SoldOut(Exception):
     def __init__(self, item: str, *, left: int) -> None:
         super().__init__(f"{left} of {item}")
@@ -253,17 +263,38 @@ async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Cou
     path = await recorded(sagas, graph, "book:flight")
     shop.log.clear()
 
-    replay_bundle(graph, path)
+    replay_bundle(graph, path, tools=[search])
     assert shop.log == []
     replay_bundle(graph, path, real=["search"])
     assert shop.log == ["search", "search"]
     searches.pop()
     with pytest.raises(AssertionError, match=r'no longer made:(?s:.*)"hotel"'):
-        replay_bundle(graph, path)
+        replay_bundle(graph, path, tools=[search])
     with pytest.raises(CountermandError, match="real has 'bok'"):
         replay_bundle(graph, path, real=["bok"])
     with pytest.raises(CountermandError, match="not wrapped"):
         replay_bundle(create_agent(model, [book]), path)
+
+
+async def test_an_undeclared_tool_that_a_replay_cannot_find_does_not_run(sagas: Countermand, shop: Shop) -> None:
+    search, _, book, _ = shop.tools()
+    namesake = shop.tools()[0]
+
+    def work(_state: MessagesState) -> None:
+        book.invoke({"item": look_up.invoke({"item": "flight"})})
+        search.invoke({"item": "hotel"})
+
+    graph = graph_of(sagas, work)
+    path = await recorded(sagas, graph, "go")
+    shop.log.clear()
+    LOOKED_UP.clear()
+
+    with pytest.raises(AssertionError, match=r"^test_it.json: search was not called: .* tools=\[...\].*--real$"):
+        replay_bundle(graph, path, tools=[namesake])
+    replay_bundle(graph, path, tools=[search])
+
+    assert (shop.log, LOOKED_UP) == ([], [])
+    assert (search.metadata, look_up.invoke({"item": "car"}), LOOKED_UP) == (None, "car", ["car"])
 
 
 async def test_nothing_is_recorded_without_the_setting(temporal_local: Client, tmp_path: Path, shop: Shop) -> None:
