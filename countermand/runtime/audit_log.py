@@ -6,6 +6,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from sqlalchemy import Engine
+
 from countermand.payloads.encryption import load_cipher
 from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trusted_keys
@@ -37,10 +39,17 @@ def open_audit_log(settings: Settings) -> AuditLog:
 
 def open_records(settings: Settings) -> Records:
     """Return a client's access to the records of closed sagas. The database is opened on first use."""
-    place = log_location(settings)
-    engine = cache(partial(open_database, place, LOG_SCHEMA, create=False))
+    location = log_location(settings)
+    open_once = cache(partial(open_database, location, LOG_SCHEMA, create=False))
+
+    def database() -> Engine | None:
+        # Only a worker creates the SQLite file, and it may do so after this client has connected.
+        if not settings.audit_database and not Path(location).exists():
+            return None
+        return open_once()
+
     return Records(
-        lambda: engine() if settings.audit_database or Path(place).exists() else None,
+        database,
         partial(_trusted_keys, settings.state_folder),
         timedelta(days=settings.record_days),
         Watermarks(settings.state_folder),
@@ -57,8 +66,9 @@ def open_checkpoints(settings: Settings) -> "SqlSaver":
 
 
 def _trusted_keys(folder: Path) -> Keyring:
+    """Return the keys whose receipts a client trusts: the folder's keyring, and the signing key if there is one."""
     signer = None
-    # Only workers need the signing key.
+    # Only workers need the signing key, so a client may well lack it.
     with suppress(AuditError):
         signer = load_signer(folder)
     return trusted_keys(folder / KEYRING_FILE, signer)

@@ -1,4 +1,8 @@
-"""Callback URLs. Each authorizes completions of one call or undo, and nothing else."""
+"""Callback URLs, at which a provider reports the result of a request that it has accepted as pending.
+
+The provider does not sign in, so the URL itself is the credential. It ends in ``<idempotency key>.<signature>``, and so
+lets its holder complete one call or undo, and nothing else.
+"""
 
 import base64
 import hmac
@@ -8,7 +12,7 @@ from countermand.settings import Settings
 
 CALLBACKS = "/callbacks/"
 
-_MIN_SECRET = 32
+_MIN_SECRET_LENGTH = 32
 
 
 def callback_url(key: str, settings: Settings | None = None) -> str:
@@ -23,25 +27,31 @@ def callback_url(key: str, settings: Settings | None = None) -> str:
     """
     settings = settings or Settings()
     secret = settings.callback_secret.get_secret_value()
-    if not settings.callback_base_url or len(secret) < _MIN_SECRET:
+    if not settings.callback_base_url or len(secret) < _MIN_SECRET_LENGTH:
         raise ToolRefused(
-            f"set COUNTERMAND_CALLBACK_BASE_URL, and COUNTERMAND_CALLBACK_SECRET ({_MIN_SECRET}+ characters)"
+            f"set COUNTERMAND_CALLBACK_BASE_URL, and COUNTERMAND_CALLBACK_SECRET ({_MIN_SECRET_LENGTH}+ characters)"
         )
-    named = base64.urlsafe_b64encode(key.encode()).decode().rstrip("=")
-    return f"{settings.callback_base_url.rstrip('/')}{CALLBACKS}{named}.{_signature(named, secret)}"
+
+    encoded_key = base64.urlsafe_b64encode(key.encode()).decode().rstrip("=")
+    token = f"{encoded_key}.{_signature(encoded_key, secret)}"
+    return f"{settings.callback_base_url.rstrip('/')}{CALLBACKS}{token}"
 
 
 def key_in(token: str, secret: str) -> str | None:
     """Verify the last part of a callback URL and return the idempotency key in it; None if the signature is invalid."""
-    named, _, signature = token.partition(".")
-    if (
-        len(secret) < _MIN_SECRET
-        or not token.isascii()
-        or not hmac.compare_digest(signature, _signature(named, secret))
-    ):
+    if len(secret) < _MIN_SECRET_LENGTH:
+        # Anyone could sign with an empty or guessable secret.
         return None
-    return base64.urlsafe_b64decode(f"{named}==").decode()
+    if not token.isascii():
+        # ``compare_digest`` would raise an error.
+        return None
+
+    encoded_key, _, signature = token.partition(".")
+    if not hmac.compare_digest(signature, _signature(encoded_key, secret)):
+        return None
+    # The URL omits the padding, and the decoder ignores any surplus.
+    return base64.urlsafe_b64decode(f"{encoded_key}==").decode()
 
 
-def _signature(named: str, secret: str) -> str:
-    return hmac.new(secret.encode(), f"countermand callback {named}".encode(), "sha256").hexdigest()
+def _signature(encoded_key: str, secret: str) -> str:
+    return hmac.new(secret.encode(), f"countermand callback {encoded_key}".encode(), "sha256").hexdigest()

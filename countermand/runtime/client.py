@@ -1,4 +1,4 @@
-"""Connecting to Temporal."""
+"""Connects a client to Temporal as the settings say, and explains why a connection has failed."""
 
 import asyncio
 import base64
@@ -26,10 +26,10 @@ from countermand.settings import Settings
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import silent_runtime
 
-_CONNECT_DEADLINE = 5.0
+# In seconds.
+_CONNECT_TIMEOUT = 5.0
+_DIAGNOSIS_TIMEOUT = 3.0
 _RETRY_AFTER = 0.1
-
-_DEADLINE = 3.0
 
 
 async def connect(
@@ -59,21 +59,21 @@ async def connect(
         EncryptionError: There is no payload key, and the settings don't allow that.
     """
     settings = settings or Settings()
-    profile: ClientConnectConfig = {} if endpoints.embedded or settings.test_server else load_profile(settings)
+    is_local = endpoints.embedded or settings.test_server
+    profile: ClientConnectConfig = {} if is_local else load_profile(settings)
     converter = await asyncio.to_thread(configured_converter, settings)
-    plugins = [*([plugin] if plugin else []), *tracing_plugins()]
-    if tools is not None:
-        from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
 
-        plugins.append(
-            SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
-        )
-    until = asyncio.get_running_loop().time() + patience
+    plugins: list[Plugin] = [plugin] if plugin else []
+    plugins += tracing_plugins()
+    if tools is not None:
+        plugins.append(_reader_plugin(tools, settings))
+
+    deadline = asyncio.get_running_loop().time() + patience
     while True:
         try:
             client = await _connect(endpoints, plugins, converter, profile, runtime or silent_runtime())
         except TemporalUnreachable:
-            if asyncio.get_running_loop().time() >= until:
+            if asyncio.get_running_loop().time() >= deadline:
                 raise
             await asyncio.sleep(_RETRY_AFTER)
         else:
@@ -81,7 +81,15 @@ async def connect(
             return client
 
 
+def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
+    """Return a plugin that attaches the tools and the records to a client, for ``tools_of`` and ``records_of``."""
+    from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
+
+    return SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
+
+
 def _check_encrypted(client: Client, endpoints: Endpoints, settings: Settings) -> None:
+    """Refuse to use external servers without a payload key, unless the settings explicitly allow that."""
     may_be_plain = endpoints.embedded or settings.test_server or settings.accept_plain_payloads
     if client.data_converter.payload_codec is None and not may_be_plain:
         raise EncryptionError(
@@ -92,8 +100,8 @@ def _check_encrypted(client: Client, endpoints: Endpoints, settings: Settings) -
 
 def configured_converter(settings: Settings) -> DataConverter:
     """The data converter that reads and writes histories as these settings say. Raises ``EncryptionError``."""
-    storing = DataConverter(external_storage=storage_in(settings.payload_folder))
-    return data_converter(load_cipher(settings.state_folder), storing, accept_plain=settings.accept_plain_payloads)
+    base = DataConverter(external_storage=storage_in(settings.payload_folder))
+    return data_converter(load_cipher(settings.state_folder), base, accept_plain=settings.accept_plain_payloads)
 
 
 def load_profile(settings: Settings) -> ClientConnectConfig:
@@ -115,9 +123,11 @@ async def _connect(
     profile: ClientConnectConfig,
     runtime: Runtime,
 ) -> Client:
-    host, namespace = endpoints.temporal_host, endpoints.namespace
+    """Make one attempt to connect. Any failure raises ``TemporalUnreachable``, with advice for its cause."""
+    host = endpoints.temporal_host
+    namespace = endpoints.namespace
     try:
-        async with asyncio.timeout(_CONNECT_DEADLINE):
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
             client = await Client.connect(
                 host,
                 namespace=namespace,
@@ -128,6 +138,7 @@ async def _connect(
                 api_key=profile.get("api_key"),
                 rpc_metadata=profile.get("rpc_metadata", {}),
             )
+            # Connecting succeeds even if the namespace does not exist.
             await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
     except RPCError as error:
         if error.status == RPCStatusCode.NOT_FOUND:
@@ -151,16 +162,8 @@ async def describe_problem(address: str, tls: TLSConfig | bool) -> str:
         address: Temporal's address, host:port.
         tls: The settings of the failed connection.
     """
-    host, _, port = address.rpartition(":")
-    config = tls if isinstance(tls, TLSConfig) else TLSConfig()
     try:
-        authorities = config.server_root_ca_cert
-        context = ssl.create_default_context(cadata=authorities.decode() if authorities else None) if tls else None
-        async with asyncio.timeout(_DEADLINE):
-            _, writer = await asyncio.open_connection(
-                host.strip("[]"), int(port), ssl=context, server_hostname=(config.domain or None) if tls else None
-            )
-        writer.transport.abort()
+        await _open_and_close_socket(address, tls)
     except ssl.SSLCertVerificationError as error:
         return (
             f"Temporal's certificate at {address} is not trusted ({error.verify_message}): set "
@@ -170,12 +173,31 @@ async def describe_problem(address: str, tls: TLSConfig | bool) -> str:
         return f"TLS fails at {address} ({error.reason}): does the server use TLS, and are the certificates in PEM?"
     except OSError:
         return f"Temporal does not respond at {address}: start it, or set COUNTERMAND_TEMPORAL_HOST"
+
+    # The socket has opened, so the SDK's connection must have failed after that.
     if tls:
         return (
             f"Temporal at {address} closes the connection: set TEMPORAL_TLS_CLIENT_CERT_PATH and "
             "TEMPORAL_TLS_CLIENT_KEY_PATH to a client certificate that it accepts"
         )
     return f"the server at {address} does not respond as Temporal: if it requires TLS, set TEMPORAL_TLS=true"
+
+
+async def _open_and_close_socket(address: str, tls: TLSConfig | bool) -> None:
+    """Connect with Python's own sockets, whose errors distinguish a bad certificate from a server that is down."""
+    context = None
+    server_name = None
+    if tls:
+        config = tls if isinstance(tls, TLSConfig) else TLSConfig()
+        authorities = config.server_root_ca_cert
+        context = ssl.create_default_context(cadata=authorities.decode() if authorities else None)
+        server_name = config.domain or None
+
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]")  # An IPv6 address is written in brackets.
+    async with asyncio.timeout(_DIAGNOSIS_TIMEOUT):
+        _, writer = await asyncio.open_connection(host, int(port), ssl=context, server_hostname=server_name)
+    writer.transport.abort()
 
 
 # The key with which the user of embedded servers signs decisions about approvals and residuals.

@@ -1,4 +1,14 @@
-"""Worker versioning: each saga stays on the build that started it, while new ones start on the current build."""
+"""Worker versioning: each saga stays on the build that started it, while new sagas start on the current build.
+
+Temporal resumes a workflow by replaying its history, which can fail if the code has changed. A release therefore runs
+two builds side by side:
+
+1. The workers of build 2 start. Build 1 is still *current*, so they get no work.
+2. ``activate`` makes build 2 current. New sagas start there, and the open sagas remain *pinned* to build 1.
+3. The workers of build 1 finish those sagas, and stop (``wait_until_drained``).
+
+If the old workers stop too early, their sagas are *abandoned*, until ``adopt`` moves them to the current build.
+"""
 
 import asyncio
 import dataclasses
@@ -38,6 +48,7 @@ from temporalio.worker import (
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
+from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
 from countermand.saga.history.requests import StoredData, bounded_gather, if_found, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
@@ -57,13 +68,13 @@ ANSWER_WITHIN = timedelta(seconds=10)
 _ROUTED_WITHIN = timedelta(seconds=5)
 
 _POLL_INTERVAL = 0.1
-"""Seconds between two looks at something that takes moments."""
+"""Seconds between two checks of whether an activation has reached all task queues."""
 
 _RETRY_INTERVAL = 0.5
 """Seconds between two attempts to activate a build. Temporal limits the rate of changes to a deployment."""
 
 _WATCH_INTERVAL = 2.0
-"""Seconds between two looks at something that may take days."""
+"""Seconds between two checks in a wait that may last for days, such as for a build to drain."""
 
 _REMIND_INTERVAL = 600.0
 """Seconds between two warnings that only an operator can act on."""
@@ -79,9 +90,8 @@ class _LongLivedUpgrade(UnsandboxedWorkflowRunner):
 
     @override
     def create_instance(self, det: WorkflowInstanceDetails) -> WorkflowInstance:
-        if det.defn.name in _LONG_LIVED:
-            upgraded = dataclasses.replace(det.defn, versioning_behavior=VersioningBehavior.AUTO_UPGRADE)
-            det = dataclasses.replace(det, defn=upgraded)
+        if workflow_type_of(det) in _LONG_LIVED:
+            det = with_versioning_behavior(det, VersioningBehavior.AUTO_UPGRADE)
         return super().create_instance(det)
 
 
@@ -132,7 +142,8 @@ async def activate(client: Client, task_queue: str, build_id: str, *, wait: time
             await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
             break
         except RPCError as error:
-            if error.status not in {RPCStatusCode.NOT_FOUND, RPCStatusCode.FAILED_PRECONDITION}:
+            workers_are_missing = error.status in {RPCStatusCode.NOT_FOUND, RPCStatusCode.FAILED_PRECONDITION}
+            if not workers_are_missing:
                 raise
             if now() >= deadline:
                 raise NotActivated(
@@ -146,21 +157,23 @@ async def activate(client: Client, task_queue: str, build_id: str, *, wait: time
 async def stand_by(client: Client, task_queue: str, build_id: str, *, is_application: bool) -> None:
     """Activate this process's build whenever no worker takes new sagas, as at the first start. Runs until cancelled.
 
-    A dedicated worker of a build that was replaced never does: it only finishes its sagas, and an outage of the newer
-    workers must not undo their release. An application does, since it starts sagas itself.
+    A dedicated worker never activates a build that was current before: it only finishes that build's sagas, and an
+    outage of the newer workers must not undo their release. An application does, since it starts sagas itself.
     """
     while True:
         pause = _WATCH_INTERVAL
         try:
             deployment = await _describe(client, task_queue)
-            own = _summary_of(deployment, build_id)
-            if own is None:
+            own_build = _summary_of(deployment, build_id)
+            if own_build is None:
                 # Temporal has not seen this process's workers yet.
                 pause = _RETRY_INTERVAL
-            elif _current_in(deployment) != build_id and (is_application or not own.HasField("first_activation_time")):
-                await _activate_if_unserved(client, task_queue, build_id, deployment)
+            elif _current_in(deployment) != build_id:
+                was_replaced = own_build.HasField("first_activation_time")
+                if is_application or not was_replaced:
+                    await _activate_if_unserved(client, task_queue, build_id, deployment)
         except RPCError as error:
-            # Any other error passes, such as an outage, or a concurrent change of the deployment.
+            # Other errors are temporary, such as an outage or a concurrent change, so the next round tries again.
             if error.status in {RPCStatusCode.PERMISSION_DENIED, RPCStatusCode.UNIMPLEMENTED}:
                 advice = "run 'countermand upgrade activate' as an operator, or unset COUNTERMAND_BUILD_ID"
                 _logger.warning("Temporal does not let build %s activate itself (%s): %s", build_id, error, advice)
@@ -171,14 +184,18 @@ async def stand_by(client: Client, task_queue: str, build_id: str, *, is_applica
 async def _activate_if_unserved(
     client: Client, task_queue: str, build_id: str, deployment: WorkerDeploymentInfo
 ) -> None:
+    """Make a build the current one, unless some worker already takes the task queue's new sagas."""
     current = _current_in(deployment)
+    # ``_has_worker`` takes long to say no, so skip it at the first start, when there has never been a worker.
     may_be_served = bool(current) or await _lists_unversioned_worker(client, task_queue)
     if may_be_served and await _has_worker(client, task_queue):
         return
     if await current_build(client, task_queue) != current:
+        # Another build was activated during that wait.
         return
+
     request = _activation(client, task_queue, build_id)
-    # A queue that only the current build has served has no worker either way.
+    # Temporal would refuse a build that lacks one of the current build's queues. But that queue has no worker now.
     request.ignore_missing_task_queues = True
     await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
     if current:
@@ -210,7 +227,7 @@ class Builds(Frozen):
     Attributes:
         current: The build on which new sagas start.
         is_current_served: Whether that build has a worker.
-        abandoned: By earlier build that has no worker, the number of workflows that wait for one.
+        abandoned: For each earlier build without a worker, the number of workflows that are pinned to it.
     """
 
     current: str
@@ -253,26 +270,29 @@ async def wait_until_drained(client: Client, task_queue: str, build_id: str) -> 
     """Wait while a build that was replaced still has sagas, also through outages of Temporal."""
     while True:
         with suppress(RPCError):
-            own = _summary_of(await _describe(client, task_queue), build_id)
-            if own is None or own.drainage_info.status != VersionDrainageStatus.VERSION_DRAINAGE_STATUS_DRAINING:
+            build = _summary_of(await _describe(client, task_queue), build_id)
+            if build is None or build.drainage_info.status != VersionDrainageStatus.VERSION_DRAINAGE_STATUS_DRAINING:
                 return
         await asyncio.sleep(_WATCH_INTERVAL)
 
 
 async def _abandoned_workflows(client: Client, task_queue: str, current: str) -> dict[str, str]:
-    """By id, the build of each running workflow that is pinned to an earlier build without a worker."""
+    """Find the running workflows that are pinned to an earlier build without a worker. Maps their ids to the build."""
     deployment = await _describe(client, task_queue)
     pinned: dict[str, str] = {}
     for summary in deployment.version_summaries:
         build_id = summary.deployment_version.build_id
-        if build_id != current:
-            query = (
-                f"TemporalWorkerDeploymentVersion = {quoted(f'{deployment.name}:{build_id}')} "
-                "AND TemporalWorkflowVersioningBehavior = 'Pinned' AND ExecutionStatus = 'Running' "
-                # Another process may be asking for a worker at this moment.
-                "AND WorkflowType != 'StoredData'"
-            )
-            pinned |= {run.id: build_id async for run in client.list_workflows(query)}
+        if build_id == current:
+            continue
+        query = (
+            f"TemporalWorkerDeploymentVersion = {quoted(f'{deployment.name}:{build_id}')} "
+            "AND TemporalWorkflowVersioningBehavior = 'Pinned' AND ExecutionStatus = 'Running' "
+            # ``_has_worker`` starts such a workflow, and another process may be calling it at this moment.
+            "AND WorkflowType != 'StoredData'"
+        )
+        async for run in client.list_workflows(query):
+            pinned[run.id] = build_id
+
     builds = sorted(set(pinned.values()))
     answers = await asyncio.gather(*(_has_worker(client, task_queue, build_id) for build_id in builds))
     is_served = dict(zip(builds, answers, strict=True))
@@ -296,7 +316,11 @@ def _current_in(deployment: WorkerDeploymentInfo) -> str:
 def _summary_of(
     deployment: WorkerDeploymentInfo, build_id: str
 ) -> WorkerDeploymentInfo.WorkerDeploymentVersionSummary | None:
-    return next((one for one in deployment.version_summaries if one.deployment_version.build_id == build_id), None)
+    """Return what Temporal knows about a build; None if it has not seen a worker of that build."""
+    for summary in deployment.version_summaries:
+        if summary.deployment_version.build_id == build_id:
+            return summary
+    return None
 
 
 async def _has_worker(client: Client, task_queue: str, build_id: str | None = None) -> bool:
@@ -330,4 +354,4 @@ async def _lists_unversioned_worker(client: Client, task_queue: str) -> bool:
     )
     described = await client.workflow_service.describe_task_queue(request, retry=True)
     modes = {poller.deployment_options.worker_versioning_mode for poller in described.pollers}
-    return bool(modes - {WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED})
+    return any(mode != WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED for mode in modes)

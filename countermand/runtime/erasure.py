@@ -1,7 +1,14 @@
-"""Erases a user's conversations, batches and sagas from Temporal, Redis and the database."""
+"""Erases a user's conversations, batches and sagas from Temporal, Redis and the database.
+
+No transaction spans these stores, so two rules make an erasure safe:
+
+- It first checks that all the user's work has ended. An open saga still needs its history in order to roll back.
+- It deletes last what it finds the rest by: the workflows that Temporal lists under the user's name. So an erasure that
+  was interrupted can simply be repeated.
+"""
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution as RunName
@@ -37,10 +44,18 @@ from countermand.saga.recovery.sagas import read_recorded_saga
 if TYPE_CHECKING:
     from countermand.cache.checkpoints import SqlSaver
 
-_SESSION, _SWARM = "ChatSession", "Swarm"
+_SESSION = "ChatSession"
+_SWARM = "Swarm"
 
-_NO_SAGAS = {"SessionTurn", "RelayedTurn", "StoredData"}
-"""The workflows that only pass a message on to its saga."""
+_NOT_SAGAS = {"SessionTurn", "RelayedTurn", "StoredData"}
+"""Workflows that only hold a message or pass it on to its saga. They are erased, but not counted as sagas."""
+
+
+class _Run(NamedTuple):
+    """A run to delete. An empty ``run_id`` means the workflow's newest run."""
+
+    workflow_id: str
+    run_id: str = ""
 
 
 class NotErased(CountermandError):
@@ -67,102 +82,158 @@ async def forget(
         NotErased: A saga or a batch of the user has not ended, or Redis is unavailable.
     """
     owner = Principal(user=user, tenant=tenant)
-    runs = [run async for run in client.list_workflows(owner_query(owner))]
-    sessions = {run.id for run in runs if run.workflow_type == _SESSION}
-    swarms = [run for run in runs if run.workflow_type == _SWARM]
-    sagas = {saga_id_of(run.id) for run in runs if run.workflow_type not in {_SESSION, _SWARM}}
+    listed = [run async for run in client.list_workflows(owner_query(owner))]
+    sessions = {run.id for run in listed if run.workflow_type == _SESSION}
+    swarms = [run for run in listed if run.workflow_type == _SWARM]
     recorded = await records_of(client).ids_of(owner)
-    sagas |= recorded
-    await _ended_runs(client, owner, sagas | await _turns(client, sessions), swarms)
+    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, _SWARM}}
 
-    # A turn may have begun since that check. None can once the conversations are closed, so check again.
+    # Check before anything changes, so that a refusal leaves the conversations open.
+    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), swarms)
     await bounded_gather(lambda name: if_found(client.get_workflow_handle(name).signal(ChatSession.close)), sessions)
-    sagas |= await _turns(client, sessions)
-    newest = await _ended_runs(client, owner, sagas, swarms)
+    # A turn may have begun since that check. None can now that the conversations are closed, so check again.
+    sagas |= await _ids_of_turns(client, sessions)
+    ended = await _ended_runs(client, owner, sagas, swarms)
 
+    await _erase_from_redis(redis, tenant, sessions)
+    recordings = [RECORDING + saga for saga in sagas]
+    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *recordings])
+    had_salt = await _delete_salts(salts, sagas)
+    await records_of(client).erase(owner)
+
+    # The listed runs are deleted last: a repeated call finds everything else through them.
+    listed_runs = {_Run(run.id, run.run_id) for run in listed}
+    ended_runs = {_Run(run.id, run.run_id) for run in ended}
+    pages = await _pages(client, owner, swarms)
+    files = await _files(client, tenant, ended)
+    await _delete(client, pages | files)
+    await _delete(client, ended_runs - listed_runs)
+    await _delete(client, listed_runs)
+
+    # Some ids in ``sagas`` were only derived from the numbers of turns. Count the sagas of which there was a trace.
+    had_workflow = sagas & {run.id for run in ended if run.workflow_type not in _NOT_SAGAS}
+    erased = had_salt | recorded | had_workflow
+    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
+
+
+async def _erase_from_redis(redis: Connection, tenant: str, sessions: set[str]) -> None:
     try:
         for session in sessions:
             await ContextCache(redis, tenant=tenant).erase(session)
             await Feed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
         raise NotErased("Redis is unavailable: run the command again when it is back") from error
-    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *(RECORDING + saga for saga in sagas)])
-    salted = {saga for saga in sagas if await asyncio.to_thread(salts.forget, saga)}
-    await records_of(client).erase(owner)
-    # The listed runs are last: a repeated call finds everything else through them.
-    listed = {(run.id, run.run_id) for run in runs}
-    turns = [run for run in newest if run.workflow_type in {"GraphTurn", "RelayedTurn"}]
-    await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
-    await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
-    await _delete(client, listed)
-    erased = salted | recorded | (sagas & {run.id for run in newest if run.workflow_type not in _NO_SAGAS})
-    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
 
 
-async def _turns(client: Client, sessions: set[str]) -> set[str]:
-    """Return the saga ids of the sessions' turns, even unlisted ones. Raises ``NotErased`` if a turn has not ended."""
-    sagas: set[str] = set()
+async def _delete_salts(salts: Salts, sagas: set[str]) -> set[str]:
+    """Delete the salts of the sagas' audit entries, and return the sagas that had one."""
+    had_salt: set[str] = set()
+    for saga in sagas:
+        if await asyncio.to_thread(salts.forget, saga):
+            had_salt.add(saga)
+    return had_salt
+
+
+async def _ids_of_turns(client: Client, sessions: set[str]) -> set[str]:
+    """Return every workflow id that the sessions' turns can have. Raises ``NotErased`` if a turn has not ended.
+
+    The ids are derived from the number of turns, because Temporal does not list all of these workflows for the user.
+    """
+    ids: set[str] = set()
     for session in sessions:
         handle = client.get_workflow_handle(session)
         status = await if_found(handle.query(ChatSession.status))
-        if status and status.turns:
-            last = status.turns[-1]
-            if last.state is not TurnState.ENDED and (await handle.describe()).close_time is None:
+        if not status or not status.turns:
+            continue
+
+        last = status.turns[-1]
+        if last.state is not TurnState.ENDED:
+            # A session that was terminated during a turn reports that turn as unfinished forever.
+            description = await handle.describe()
+            if description.close_time is None:
                 raise _still_open(last.saga_id)
-            began = await read_session(client, session)
-            kinds = "mts" if began and began.graph.keep_open else "mt"
-            sagas |= {f"{session}/{kind}{turn}" for kind in kinds for turn in range(1, last.turn + 1)}
-    return sagas
+
+        start = await read_session(client, session)
+        for turn in range(1, last.turn + 1):
+            ids.add(f"{session}/m{turn}")  # Its ``SessionTurn``.
+            ids.add(f"{session}/t{turn}")  # Its ``GraphTurn`` or ``RelayedTurn``.
+            if start and start.graph.keep_open:
+                ids.add(f"{session}/s{turn}")  # A saga that began in this turn and spans later ones.
+    return ids
 
 
 async def _ended_runs(
     client: Client, owner: Principal, sagas: set[str], swarms: list[WorkflowExecution]
 ) -> list[WorkflowExecution]:
-    """The newest runs of the sagas' and the batches' workflows. Raises ``NotErased`` unless all have ended."""
-    names = [prefix + name for saga in sagas for name in workflow_ids_of(saga) for prefix in ("", AUDIT)]
-    news = await _news_of(client, sagas)
-    names += [run.id for run in news]
-    described = await bounded_gather(
-        lambda name: describe_workflow(client, name), {*names, *(run.id for run in swarms)}
-    )
+    """Return the newest run of each workflow of the sagas and the batches. Raises ``NotErased`` unless all ended."""
+    workflow_ids = {run.id for run in swarms}
+    for saga in sagas:
+        for workflow_id in workflow_ids_of(saga):
+            workflow_ids.add(workflow_id)
+            workflow_ids.add(AUDIT + workflow_id)
+    deliveries = await _deliveries_to(client, sagas)
+    workflow_ids.update(run.id for run in deliveries)
+
+    described = await bounded_gather(lambda workflow_id: describe_workflow(client, workflow_id), workflow_ids)
     runs: list[WorkflowExecution] = [run for run in described if run]
     for run in runs:
-        if run.status is WorkflowExecutionStatus.RUNNING:
-            raise _still_open(run.id)
-        if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
-            # Its history is all that its recovery has.
-            saga = await read_recorded_saga(client, saga_id_of(run.id))
-            if saga and saga.steps and saga.state in UNFINISHED:
-                raise _still_open(saga.id)
+        await _check_ended(client, run)
+
     # Another user may have used an id again.
-    return [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)] + news
+    owned = [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)]
+    return owned + deliveries
 
 
-async def _news_of(client: Client, sagas: set[str]) -> list[WorkflowExecution]:
+async def _check_ended(client: Client, run: WorkflowExecution) -> None:
+    """Raise ``NotErased`` if a workflow is running, or was terminated with effects that are still to be undone."""
+    if run.status is WorkflowExecutionStatus.RUNNING:
+        raise _still_open(run.id)
+    if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
+        # The workflow closed before its saga ended. Unless a recovery has finished the saga, it needs this history.
+        saga = await read_recorded_saga(client, saga_id_of(run.id))
+        if saga and saga.steps and saga.state in UNFINISHED:
+            raise _still_open(saga.id)
+
+
+async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecution]:
     """List the workflows that deliver the sagas' completions and late results; they hold providers' responses."""
     query = " OR ".join(f"WorkflowId STARTS_WITH '{prefix}'" for prefix in (COMPLETION, LATE))
-    # After the prefix comes a step's key: <saga>:<execution>:<number>.
-    return [run async for run in client.list_workflows(query) if run.id.partition("/")[2].rsplit(":", 2)[0] in sagas]
+    deliveries: list[WorkflowExecution] = []
+    async for run in client.list_workflows(query):
+        # After the prefix comes a step's key: <saga>:<execution>:<number>.
+        step_key = run.id.partition("/")[2]
+        saga_id = step_key.rsplit(":", 2)[0]
+        if saga_id in sagas:
+            deliveries.append(run)
+    return deliveries
 
 
 def _still_open(name: str) -> NotErased:
     return NotErased(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
 
 
-async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[tuple[str, str]]:
-    """Return the workflows that store the batches' lines, except those that another user's batch also uses."""
+async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[_Run]:
+    """Return the workflows that store the batches' lines, except those that another user's batch also uses.
 
-    async def pages_of(runs: list[WorkflowExecution]) -> set[tuple[str, str]]:
-        states = [await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id)) for run in runs]
-        return {(page.workflow_id, "") for state in states if state for page in state.batch.pages}
+    A page's id is a digest, so two users who have run the same batch can share its pages.
+    """
+    runs_of_others: list[WorkflowExecution] = []
+    for swarm_id in {run.id for run in swarms}:
+        runs = client.list_workflows(f"WorkflowId = '{swarm_id}'")
+        runs_of_others += [run async for run in runs if owner_in(run.typed_search_attributes) != owner]
 
-    colleagues = [
-        run
-        for swarm in {run.id for run in swarms}
-        async for run in client.list_workflows(f"WorkflowId = '{swarm}'")
-        if owner_in(run.typed_search_attributes) != owner
-    ]
-    return await pages_of(swarms) - await pages_of(colleagues)
+    own_pages = await _pages_used_by(client, swarms)
+    pages_of_others = await _pages_used_by(client, runs_of_others)
+    return own_pages - pages_of_others
+
+
+async def _pages_used_by(client: Client, swarms: list[WorkflowExecution]) -> set[_Run]:
+    pages: set[_Run] = set()
+    for run in swarms:
+        state = await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id))
+        if state:
+            pages.update(_Run(page.workflow_id) for page in state.batch.pages)
+    return pages
 
 
 class _Message(BaseModel):
@@ -171,18 +242,24 @@ class _Message(BaseModel):
     attachments: Attachments = ()
 
 
-async def _files(client: Client, tenant: str, turns: list[WorkflowExecution]) -> set[tuple[str, str]]:
-    """The workflows that store the files attached to messages."""
+async def _files(client: Client, tenant: str, runs: list[WorkflowExecution]) -> set[_Run]:
+    """Return the workflows that store the files which were attached to the turns among ``runs``."""
+    turns = [run for run in runs if run.workflow_type in {"GraphTurn", "RelayedTurn"}]
     messages = await bounded_gather(lambda turn: if_found(read_start_input(client, turn.id, _Message)), turns)
-    files = [file for message in messages if message for file in message.attachments]
-    return {(part, "") for file in files for part in file.workflow_ids(tenant)}
+
+    parts: set[_Run] = set()
+    for message in messages:
+        if message is None:
+            continue
+        for file in message.attachments:
+            parts.update(_Run(workflow_id) for workflow_id in file.workflow_ids(tenant))
+    return parts
 
 
-async def _delete(client: Client, runs: set[tuple[str, str]]) -> None:
-    requests = [
-        DeleteWorkflowExecutionRequest(
-            namespace=client.namespace, workflow_execution=RunName(workflow_id=name, run_id=run)
-        )
-        for name, run in runs
-    ]
-    await bounded_gather(lambda request: if_found(client.workflow_service.delete_workflow_execution(request)), requests)
+async def _delete(client: Client, runs: set[_Run]) -> None:
+    async def delete(run: _Run) -> None:
+        name = RunName(workflow_id=run.workflow_id, run_id=run.run_id)
+        request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=name)
+        await if_found(client.workflow_service.delete_workflow_execution(request))
+
+    await bounded_gather(delete, runs)

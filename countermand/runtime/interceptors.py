@@ -31,23 +31,25 @@ from countermand.saga.model.plan import PLANNED_SAGA, Plan
 _INTERVAL = 0.5
 """Seconds between two checks of the event loop. A loop that does not respond for this long counts as blocked."""
 
-_LOGGED_AFTER = 1.0
+_WARN_AFTER = 1.0
+"""Seconds for which the loop must be blocked before a warning is logged."""
 
 log = logging.getLogger(__name__)
 
-_OURS = "countermand."
+_OUR_PREFIX = "countermand."
 
-_OPEN_SIGNALS, _OPEN_UPDATES = {"countermand.close", "countermand.renew"}, {"countermand.resume"}
-"""The signals and updates allowed without an argument. They only end a session, or change how long a saga waits."""
-
-
-# Names the tool that blocks a worker's event loop, and keeps the worker's activities alive meanwhile.
-#
-# Heartbeats go through that loop. Without them, Temporal would give up every attempt of the worker within seconds.
+# These are allowed without an argument. They only end a session, or change how long a saga waits.
+_SIGNALS_WITHOUT_ARGUMENT = {"countermand.close", "countermand.renew"}
+_UPDATES_WITHOUT_ARGUMENT = {"countermand.resume"}
 
 
 class BlockedLoopWatch(Interceptor):
-    """Detects a blocked event loop from a thread, logs the cause, and sends the running activities' heartbeats."""
+    """Keeps a worker's activities alive while a tool blocks the event loop, and logs which tool does.
+
+    An ``async`` tool that calls ``time.sleep(30)`` also stops the heartbeats of all other activities, which go through
+    the same loop. Temporal would give up all their attempts within seconds. So a thread watches the loop, and sends
+    the heartbeats for as long as the loop does not respond.
+    """
 
     def __init__(self) -> None:
         self._running: set[AsyncActivityHandle] = set()
@@ -56,7 +58,7 @@ class BlockedLoopWatch(Interceptor):
 
     @override
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _Registered(next, self._running)
+        return _TrackRunning(next, self._running)
 
     @contextmanager
     def watching(self) -> Generator[None]:
@@ -73,26 +75,40 @@ class BlockedLoopWatch(Interceptor):
                 self._stop.set()
 
     def _watch(self, loop: asyncio.AbstractEventLoop, stop: threading.Event) -> None:
+        """Ping the loop at intervals. This runs in the watching thread."""
         while not stop.wait(_INTERVAL) and not loop.is_closed():
-            responded, asked, logged = threading.Event(), time.monotonic(), False
-            loop.call_soon_threadsafe(responded.set)
-            while not responded.wait(_INTERVAL) and loop.is_running() and self._running:
-                if not logged and time.monotonic() - asked >= _LOGGED_AFTER and (task := asyncio.current_task(loop)):
-                    logged = True
-                    log.warning(
-                        "%s blocks the worker's event loop, which delays all its sagas: "
-                        "declare a blocking tool with 'def', so that it runs in a thread",
-                        task.get_name(),
-                    )
-                asyncio.run(self._send_heartbeats())
+            self._send_heartbeats_until_responsive(loop)
+
+    def _send_heartbeats_until_responsive(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Ping the loop once. Until it responds, send the activities' heartbeats, and warn once of a long delay."""
+        responded = threading.Event()
+        pinged_at = time.monotonic()
+        loop.call_soon_threadsafe(responded.set)
+
+        has_warned = False
+        while not responded.wait(_INTERVAL):
+            if not loop.is_running() or not self._running:
+                return
+            is_long = time.monotonic() - pinged_at >= _WARN_AFTER
+            blocking_task = asyncio.current_task(loop)
+            if is_long and blocking_task and not has_warned:
+                has_warned = True
+                log.warning(
+                    "%s blocks the worker's event loop, which delays all its sagas: "
+                    "declare a blocking tool with 'def', so that it runs in a thread",
+                    blocking_task.get_name(),
+                )
+            asyncio.run(self._send_heartbeats())
 
     async def _send_heartbeats(self) -> None:
         beats = [handle.heartbeat(rpc_timeout=timedelta(seconds=1)) for handle in self._running.copy()]
-        # An activity learns of its cancel or timeout from its own next heartbeat.
+        # Errors can be ignored: an activity learns of its cancellation or timeout from its own next heartbeat.
         await asyncio.gather(*beats, return_exceptions=True)
 
 
-class _Registered(ActivityInboundInterceptor):
+class _TrackRunning(ActivityInboundInterceptor):
+    """Keeps a handle of each running activity of ours in a set, from which ``BlockedLoopWatch`` sends heartbeats."""
+
     def __init__(self, inner: ActivityInboundInterceptor, running: set[AsyncActivityHandle]) -> None:
         super().__init__(inner)
         self._running = running
@@ -101,9 +117,12 @@ class _Registered(ActivityInboundInterceptor):
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         info = activity.info()
         # The heartbeats of the application's own activities may carry details, which ours would erase.
-        if not input.fn.__module__.startswith("countermand.") or not info.heartbeat_timeout:
+        is_ours = input.fn.__module__.startswith(_OUR_PREFIX)
+        if not is_ours or not info.heartbeat_timeout:
             return await super().execute_activity(input)
+
         if task := asyncio.current_task():
+            # The warning about a blocked loop shows this name.
             task.set_name(info.activity_type)
         handle = activity.client().get_async_activity_handle(task_token=info.task_token)
         self._running.add(handle)
@@ -113,44 +132,47 @@ class _Registered(ActivityInboundInterceptor):
             self._running.discard(handle)
 
 
-# Only a payload proves that its sender has the encryption key. A missing argument would also block the saga forever.
-
-
 class EmptyRequests(Interceptor):
-    """Drops Countermand's signals and rejects its updates if they need an argument and have none."""
+    """Drops Countermand's signals and rejects its updates if they need an argument and have none.
+
+    Only an encrypted payload proves that its sender has the key. A handler that is called without its argument would
+    also fail every workflow task, and so block the saga forever.
+    """
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        return _Inbound
+        return _RequireArguments
 
 
-class _Inbound(WorkflowInboundInterceptor):
+class _RequireArguments(WorkflowInboundInterceptor):
     @override
     async def handle_signal(self, input: HandleSignalInput) -> None:
-        if input.signal.startswith(_OURS) and not input.args and input.signal not in _OPEN_SIGNALS:
+        needs_argument = input.signal.startswith(_OUR_PREFIX) and input.signal not in _SIGNALS_WITHOUT_ARGUMENT
+        if needs_argument and not input.args:
             workflow.logger.warning("the signal %s has no argument, and is dropped", input.signal)
         else:
             await super().handle_signal(input)
 
     @override
     async def handle_update_handler(self, input: HandleUpdateInput) -> object:
-        if input.update.startswith(_OURS) and not input.args and input.update not in _OPEN_UPDATES:
+        needs_argument = input.update.startswith(_OUR_PREFIX) and input.update not in _UPDATES_WITHOUT_ARGUMENT
+        if needs_argument and not input.args:
             raise ApplicationError(f"the update {input.update} needs an argument")
         return await super().handle_update_handler(input)
 
 
-# Starts planned sagas: under an id that was never used, and with their search attribute, which saves a write.
-
-
 class InitialState(ClientInterceptor):
-    """Sets a saga's search attributes when a client starts it. Without this, the saga publishes them itself."""
+    """Starts a planned saga under an id that was never used, and with its search attributes already set.
+
+    The saga would otherwise publish those attributes itself, which costs Temporal another write.
+    """
 
     @override
     def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
-        return _Starts(next)
+        return _PlannedSagaStarts(next)
 
 
-class _Starts(OutboundInterceptor):
+class _PlannedSagaStarts(OutboundInterceptor):
     @override
     async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
         plan = input.args[0] if input.workflow == PLANNED_SAGA and input.args else None

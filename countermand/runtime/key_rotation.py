@@ -1,6 +1,6 @@
 """Retires a payload key.
 
-Three things need an old key, and each lets go of it in another way:
+After a new key was put first in the list, three kinds of data still need the old key:
 
 - Values in SQL get the new key.
 - The workflows that never close, locks and conversations, continue with a new history.
@@ -40,9 +40,8 @@ from countermand.settings import Settings
 _RENEWED_WITHIN = 10
 """Seconds for which a worker that starts waits for the locks' new histories."""
 
-_SHOWN = 3
-_PROGRESS_EVERY = 50
-"""Batches of values."""
+_WORKFLOWS_SHOWN = 3
+_BATCHES_PER_PROGRESS_LINE = 50
 
 
 class Rekeyed(Frozen):
@@ -50,8 +49,8 @@ class Rekeyed(Frozen):
 
     Attributes:
         key_id: The key that now encrypts.
-        values: The values in SQL that have got it.
-        unreadable: Those that need a key which is not set, or were changed.
+        values: The number of values in SQL that were encrypted again, with that key.
+        unreadable: The number of values that need a key which is not set, or that were tampered with.
         workflows: The workflows that were asked to continue with a new history.
     """
 
@@ -78,7 +77,7 @@ class KeyUse(Frozen):
 
 
 async def rekey(client: Client, settings: Settings, progress: Callable[[str], None]) -> Rekeyed:
-    """Give everything that can be changed the client's first key. It can be interrupted and repeated.
+    """Encrypt all that can be rewritten with the client's first key. This can be interrupted and repeated.
 
     Raises:
         EncryptionError: There is no key.
@@ -87,13 +86,16 @@ async def rekey(client: Client, settings: Settings, progress: Callable[[str], No
     envelope = envelope_of(client)
     if envelope.cipher is None:
         raise EncryptionError(f"there is no key to encrypt with: set {KEY_VARIABLE}")
-    with _sealed_columns(settings) as (records, *others):
-        rotated = await asyncio.to_thread(_read_rotation, records.engine, envelope)
-        values, unreadable = await asyncio.to_thread(_rekey_values, [records, *others], envelope, progress)
+
+    with _sealed_columns(settings) as databases:
+        log_engine = databases[0].engine
+        rotated = await asyncio.to_thread(_read_rotation, log_engine, envelope)
+        values, unreadable = await asyncio.to_thread(_rekey_values, databases, envelope, progress)
         if rotated is None or values:
             # A value with an old key shows that some process was still using that key after the last rotation.
             rotated = datetime.now(UTC)
-            await asyncio.to_thread(_write_rotation, records.engine, envelope, rotated)
+            await asyncio.to_thread(_write_rotation, log_engine, envelope, rotated)
+
     progress("Giving locks and conversations new histories")
     workflows = await _renew_histories(client, started_before=rotated)
     return Rekeyed(key_id=key_id_in(envelope.header), values=values, unreadable=unreadable, workflows=workflows)
@@ -108,14 +110,15 @@ async def read_key_use(client: Client, settings: Settings) -> KeyUse:
         rotated = await asyncio.to_thread(_read_rotation, databases[0].engine, envelope_of(client))
     if rotated is None:
         return KeyUse(values=values)
+
     earlier = f"StartTime < '{rotated.isoformat()}'"
-    running = client.list_workflows(f"{earlier} AND ExecutionStatus = 'Running'", limit=_SHOWN)
-    closed = client.list_workflows(f"{earlier} AND ExecutionStatus != 'Running'", limit=_SHOWN)
+    running = client.list_workflows(f"{earlier} AND ExecutionStatus = 'Running'", limit=_WORKFLOWS_SHOWN)
+    closed = client.list_workflows(f"{earlier} AND ExecutionStatus != 'Running'", limit=_WORKFLOWS_SHOWN)
     return KeyUse(
         values=values,
         rotated=rotated,
         running=tuple([run.id async for run in running]),
-        # Temporal lists the workflow that has closed last first.
+        # A few runs suffice, because Temporal lists the most recently closed first.
         last_closed=max([run.close_time or run.start_time async for run in closed], default=None),
     )
 
@@ -125,19 +128,28 @@ async def renew_old_locks(client: Client, cipher: AesGcm) -> None:
 
     Workers do this when they start, because a rotation without ``rekey`` would otherwise stop every call with a lock.
     """
-    runs = [run for shard in SHARDS if (run := await if_found(_old_run_of(client, shard, cipher.key_ids[0])))]
+    runs: list[WorkflowHandle[Any, Any]] = []
+    for shard in SHARDS:
+        run = await if_found(_run_with_old_key(client, shard, current_key_id=cipher.key_ids[0]))
+        if run:
+            runs.append(run)
+
     try:
         await asyncio.wait_for(_renew_locks(client, runs), _RENEWED_WITHIN)
     except TimeoutError:
         logging.getLogger("countermand").warning("the locks still need an old key: run 'countermand admin rekey'")
 
 
-async def _old_run_of(client: Client, shard: str, key_id: str) -> WorkflowHandle[Any, Any] | None:
+async def _run_with_old_key(client: Client, shard: str, *, current_key_id: str) -> WorkflowHandle[Any, Any] | None:
+    """Return a lock workflow's open run if its input, the table of locks, is not encrypted with the current key."""
     run = await client.get_workflow_handle(shard).describe()
     handle = client.get_workflow_handle(shard, run_id=run.run_id)
-    first = await anext(handle.fetch_history_events(page_size=1))
-    table, *_ = first.workflow_execution_started_event_attributes.input.payloads
-    return handle if run.close_time is None and key_id_of(table) != key_id else None
+    start_event = await anext(handle.fetch_history_events(page_size=1))
+    table = start_event.workflow_execution_started_event_attributes.input.payloads[0]
+
+    if run.close_time is None and key_id_of(table) != current_key_id:
+        return handle
+    return None
 
 
 async def _renew_locks(client: Client, runs: list[WorkflowHandle[Any, Any]]) -> None:
@@ -147,7 +159,10 @@ async def _renew_locks(client: Client, runs: list[WorkflowHandle[Any, Any]]) -> 
 
 
 async def _renew_histories(client: Client, *, started_before: datetime) -> int:
-    """Have the older locks and conversations continue as new. A conversation does so when a worker takes it."""
+    """Ask the older lock workflows and conversations to continue as new, and return their number.
+
+    A conversation only gets a signal here. It continues as new when a worker handles that signal.
+    """
 
     async def running(workflow_type: str) -> list[WorkflowExecution]:
         query = f"WorkflowType = '{workflow_type}' AND ExecutionStatus = 'Running'"
@@ -167,13 +182,14 @@ async def _renew_histories(client: Client, *, started_before: datetime) -> int:
 def _rekey_values(
     databases: list[SealedColumns], envelope: Envelope, progress: Callable[[str], None]
 ) -> tuple[int, int]:
+    """Encrypt the databases' values again. Returns how many were encrypted, and how many could not be read."""
     values = 0
     unreadable = 0
     for database in databases:
         for number, batch in enumerate(database.rekey(envelope), start=1):
             values += batch.values
             unreadable += batch.unreadable
-            if number % _PROGRESS_EVERY == 0:
+            if number % _BATCHES_PER_PROGRESS_LINE == 0:
                 progress(f"Encrypted {values:,} values")
     return values, unreadable
 
@@ -194,6 +210,7 @@ def _sealed_columns(settings: Settings) -> Generator[list[SealedColumns]]:
 
 
 def _read_rotation(engine: Engine, envelope: Envelope) -> datetime | None:
+    """Return the time since which all processes use the envelope's key; None if ``rekey`` has not run with it."""
     key_id = key_id_in(envelope.header)
     with reading(engine) as connection:
         since = connection.scalar(select(RotationRow.since).filter_by(key_id=key_id))
@@ -206,10 +223,11 @@ def _read_rotation(engine: Engine, envelope: Envelope) -> datetime | None:
 
 
 def _write_rotation(engine: Engine, envelope: Envelope, rotated: datetime) -> None:
+    """Store the time of the rotation. It is sealed, because it decides when an old key is said to be unneeded."""
     key_id = key_id_in(envelope.header)
     since = envelope.seal(rotated.isoformat().encode(), _place_of_rotation(key_id))
     with writing(engine) as connection:
-        # Also the rows of other keys: if one of them is used again, its old rotation says nothing.
+        # Delete the rows of other keys too: if such a key became current again, its old time would be wrong.
         connection.execute(delete(RotationRow))
         connection.execute(insert(RotationRow).values(key_id=key_id, since=since))
 

@@ -29,6 +29,7 @@ from countermand.cache.feed import Feed
 from countermand.payloads.converter import data_converter
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.interceptors import BlockedLoopWatch, EmptyRequests, InitialState
+from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
 from countermand.saga.actions import find_action
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.driven.workflow import ApplicationSaga
@@ -72,6 +73,7 @@ _PASSED_THROUGH = (
     # The log formatter of LangGraph's server imports it when a workflow logs.
     "langgraph_api",
 )
+"""The modules that sandboxed workflows share with their worker. See ``_pass_through``."""
 
 
 class CountermandPlugin(SimplePlugin):
@@ -127,11 +129,10 @@ class CountermandPlugin(SimplePlugin):
         notifiers = [Notifier(notify, site)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = langsmith_tracers()
-        records = (
-            [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks)]
-            if audit
-            else []
-        )
+        records: list[Records] = []
+        if audit:
+            records.append(Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks))
+
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -197,16 +198,19 @@ class CountermandPlugin(SimplePlugin):
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:
         client = config.get("client")
         on_client = client.config()["plugins"] if client else ()
-        if [plugin for plugin in on_client if isinstance(plugin, CountermandPlugin)] != [self] or self in config.get(
-            "plugins", ()
-        ):
+        on_worker = config.get("plugins", ())
+        ours_on_client = [plugin for plugin in on_client if isinstance(plugin, CountermandPlugin)]
+        if ours_on_client != [self] or self in on_worker:
             raise ValueError(
                 "pass one CountermandPlugin to Client.connect(plugins=[...]), and none to Worker(...): "
                 "a worker takes the plugin from its client"
             )
-        has_others = bool(config.get("workflows") or config.get("plugins")) or len(on_client) > 1
+
+        # Look before the base class adds our own workflows. Another plugin may add workflows too.
+        has_other_workflows = bool(config.get("workflows") or on_worker) or len(on_client) > 1
         config = super().configure_worker(config)
-        config["workflow_runner"] = self._with_tools(config.get("workflow_runner"), is_searched=has_others)
+        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"), has_other_workflows)
+
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
@@ -217,31 +221,34 @@ class CountermandPlugin(SimplePlugin):
 
     @override
     def configure_replayer(self, config: ReplayerConfig) -> ReplayerConfig:
-        has_others = bool(config.get("workflows")) or len(config.get("plugins", ())) > 1
+        has_other_workflows = bool(config.get("workflows")) or len(config.get("plugins", ())) > 1
         config = super().configure_replayer(config)
-        config["workflow_runner"] = self._with_tools(config.get("workflow_runner"), is_searched=has_others)
+        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"), has_other_workflows)
         return config
 
-    def _with_tools(self, runner: WorkflowRunner | None, *, is_searched: bool) -> WorkflowRunner:
-        """Pass the modules of the tools' models through the sandbox, and with ``is_searched`` those that create them.
+    def _share_tool_modules(self, runner: WorkflowRunner | None, has_other_workflows: bool) -> WorkflowRunner:
+        """Pass the modules of the tools' argument and result models through the sandbox.
 
-        That search takes a tenth of a second in a large process. Only workflows other than ours import those modules.
+        A user's workflow also imports the modules that create the tools. Finding those takes a tenth of a second in a
+        large process, so it is skipped for a worker that has only our workflows.
         """
-        modules = {model.__module__ for tool in self._tools.values() for model in (tool.args, tool.result)}
-        if is_searched:
+        modules: set[str] = set()
+        for tool in self._tools.values():
+            modules.update((tool.args.__module__, tool.result.__module__))
+        if has_other_workflows:
             modules |= _modules_that_create(self._tools)
-        # The sandbox imports the main program under another name.
-        return _pass_through(["__temporal_main__" if name == "__main__" else name for name in modules], runner)
+        return _pass_through([name_in_sandbox(module) for module in modules], runner)
 
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
-        # Not as ``run_context``, which would also connect a replayer.
+        """Keep the tools' connections, the lock service and the graphs open for as long as the worker runs."""
+        # ``SimplePlugin`` has ``run_context`` for this, but a replayer enters that too, and must not connect the tools.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
                 await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
-                worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                mark_as_shut_down(worker)
                 raise
             stack.enter_context(self._watch.watching())
             await stack.enter_async_context(self.graphs.hosting(worker.client))
@@ -261,15 +268,23 @@ def _pass_through(modules: Sequence[str], runner: WorkflowRunner | None) -> Work
 
 
 def _modules_that_create(tools: Toolset) -> set[str]:
-    """Return the first module that holds each tool. Later ones import it, and may be workflows to sandbox."""
-    unplaced = {id(tool) for tool in tools.values()}
+    """Return the first loaded module that has each tool in a global variable, alone or in a toolset.
+
+    Later modules have only imported the tool. They may define workflows, which must stay in the sandbox.
+    """
+    not_found_yet = {id(tool) for tool in tools.values()}
     kinds: set[type[Declared | Toolset]] = {Toolset, Tool, *map(type, tools.declared)}
+
     modules: set[str] = set()
-    for holder in holders_of(*kinds):
-        held: set[int] = set()
-        for value in holder.values:
-            held.update(map(id, value.values() if isinstance(value, Toolset) else [value.declaration]))
-        if held & unplaced:
-            modules.add(holder.name)
-            unplaced -= held
+    for module in holders_of(*kinds):
+        in_module: set[int] = set()
+        for value in module.values:
+            if isinstance(value, Toolset):
+                in_module.update(id(tool) for tool in value.values())
+            else:
+                in_module.add(id(value.declaration))
+
+        if in_module & not_found_yet:
+            modules.add(module.name)
+            not_found_yet -= in_module
     return modules

@@ -60,18 +60,24 @@ async def serving(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         audit = await asyncio.to_thread(open_audit_log, settings)
         stack.push_async_callback(asyncio.to_thread, audit.close)
+
         cache = ContextCache(redis)
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
-        prices, model_rate = await asyncio.to_thread(load_prices, settings.model_prices), None
+
+        prices = await asyncio.to_thread(load_prices, settings.model_prices)
+        model_rate = None
         if settings.model_rate is not None:
             # A model call can wait longer for Redis than a read of the cache.
             patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
             model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
+
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
-        stack.callback(asyncio.create_task(_expire(checkpoints, timedelta(settings.record_days))).cancel)
+        expiry = asyncio.create_task(_keep_deleting_idle(checkpoints, timedelta(days=settings.record_days)))
+        stack.callback(expiry.cancel)
+
         plugin = CountermandPlugin(
             tools,
             cache=cache,
@@ -87,10 +93,13 @@ async def serving(
         plugin.graphs.records_runs = settings.record_runs
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
+
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
         await check_not_restored(client)
         if cipher is not None and len(cipher.key_ids) > 1:
+            # There are several keys only while one is being retired.
             await renew_old_locks(client, cipher)
+
         workers = run_workers(
             client,
             task_queue=task_queue,
@@ -103,7 +112,8 @@ async def serving(
             yield client
 
 
-async def _expire(checkpoints: SqlSaver, retention: timedelta) -> None:
+async def _keep_deleting_idle(checkpoints: SqlSaver, retention: timedelta) -> None:
+    """Periodically delete the conversations that have been idle for longer than ``retention``, until cancelled."""
     while True:
         try:
             await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)

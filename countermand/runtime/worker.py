@@ -1,4 +1,12 @@
-"""Workers for a task queue and the queues derived from it: swarms, providers and graphs."""
+"""Runs the workers for a task queue, and for the queues that are derived from it.
+
+Temporal limits concurrency and rates for each queue. So work that must not wait for other work has its own queue:
+
+- the task queue itself, for chats and for the sagas of applications;
+- one for swarms, so that a batch of thousands of lines does not delay a chat;
+- one for each provider that tools name, which limits the calls per second over all workers;
+- one for the runs of each served graph, which only the processes that have this graph serve.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
@@ -6,6 +14,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from types import MappingProxyType
+from typing import NamedTuple
 
 from temporalio.client import Client
 from temporalio.common import Priority
@@ -46,8 +55,10 @@ SWARM_TAKEOVER = timedelta(seconds=5)
 SHORT_DRAIN = timedelta(seconds=3)
 """How long running activities may take at shutdown, when a person or a test waits for the worker to stop."""
 
-UNDO, CHAT, SWARM = (Priority(priority_key=key) for key in (1, 3, 4))
-"""Task priorities, highest first: undos and probes, then the calls of chats, then those of swarms."""
+# Task priorities, highest first: undos and probes, then the calls of chats, then the calls of swarms.
+UNDO = Priority(priority_key=1)
+CHAT = Priority(priority_key=3)
+SWARM = Priority(priority_key=4)
 
 
 @asynccontextmanager
@@ -78,10 +89,13 @@ async def run_workers(
     swarms = queue_of_swarms(task_queue)
     tools = tools_of(client).with_former_names
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
-    workers = [
-        worker_for(task_queue=queue_of_provider(task_queue, provider), rate=provider_rates.get(provider))
-        for provider in (providers_of(tools) if queues else ())
-    ]
+
+    workers: list[Worker] = []
+    if queues:
+        for provider in providers_of(tools):
+            queue = queue_of_provider(task_queue, provider)
+            workers.append(worker_for(task_queue=queue, rate=provider_rates.get(provider)))
+
     turn_queues: list[str] = []
     if queues in {"all", "chats"}:
         routes = ProviderQueues(task_queue, tools, CHAT)
@@ -100,10 +114,11 @@ async def run_workers(
     if graph := pack_of(client).graph_name:
         run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
         workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]
+
     async with tools_of(client).connected(), plugin_of(client).graphs.hosting(client), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
-        # Together, or one would still take new work while another drains.
+        # Shut all workers down at once. One by one, a worker would still take new work while another drains.
         stack.push_async_callback(lambda: asyncio.gather(*(worker.shutdown() for worker in workers)))
         yield
 
@@ -154,7 +169,7 @@ def graph_worker(
     client: Client, task_queue: str, *, deployment: WorkerDeploymentConfig | None, drain: timedelta
 ) -> Worker:
     """A worker for the runs of a graph. Takes the arguments of ``build_worker``."""
-    # Without the plugin, whose workflows and lifespans the other workers of the process have.
+    # A worker inherits its client's plugin. This one needs none of the plugin's workflows or connections.
     plain = Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter)
     return Worker(
         plain,
@@ -187,6 +202,11 @@ def providers_of(tools: Iterable[AnyTool]) -> list[str]:
     return sorted({tool.execution.provider for tool in tools if tool.execution.provider is not None})
 
 
+class _Route(NamedTuple):
+    queue: str
+    priority: Priority
+
+
 class ProviderQueues(Interceptor):
     """Routes the activities of tools that name a provider to that provider's queue, in all workflows and recoveries.
 
@@ -199,17 +219,16 @@ class ProviderQueues(Interceptor):
     """
 
     def __init__(self, task_queue: str, tools: Iterable[AnyTool], calls: Priority) -> None:
-        self._routes: dict[str, tuple[str, Priority]] = {}
+        self._routes: dict[str, _Route] = {}
         for tool in tools:
-            if tool.execution.provider is not None:
-                queue = queue_of_provider(task_queue, tool.execution.provider)
-                self._routes |= {
-                    tool.name: (queue, calls),
-                    price_name(tool): (queue, calls),
-                    read_name(tool): (queue, calls),
-                    preview_name(tool.name): (queue, calls),
-                }
-                self._routes |= {name: (queue, UNDO) for name in (tool.undo_name, probe_name(tool)) if name}
+            if tool.execution.provider is None:
+                continue
+            queue = queue_of_provider(task_queue, tool.execution.provider)
+            for activity in (tool.name, price_name(tool), read_name(tool), preview_name(tool.name)):
+                self._routes[activity] = _Route(queue, calls)
+            for activity in (tool.undo_name, probe_name(tool)):
+                if activity:
+                    self._routes[activity] = _Route(queue, UNDO)
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
@@ -218,8 +237,10 @@ class ProviderQueues(Interceptor):
         class Outbound(WorkflowOutboundInterceptor):
             @override
             def start_activity(self, input: StartActivityInput) -> ActivityHandle[object]:
-                if input.activity in routes and input.task_queue is None:
-                    input.task_queue, input.priority = routes[input.activity]
+                route = routes.get(input.activity)
+                if route is not None and input.task_queue is None:
+                    input.task_queue = route.queue
+                    input.priority = route.priority
                 return super().start_activity(input)
 
         class Inbound(WorkflowInboundInterceptor):

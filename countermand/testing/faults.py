@@ -18,6 +18,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
 from countermand.agents.calls.engine import ToolActivities
+from countermand.runtime.temporal_internals import METADATA_QUERY
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
 from countermand.saga.model.options import EffectStatus
@@ -228,7 +229,7 @@ class FaultInjector(ToolInterceptor):
             await saga.cancel(reason=_INJECTED)
             # A saga that gets the cancel and the refusal in one workflow task takes the call's outcome for unknown.
             # Any query is answered only after the saga has handled the cancel.
-            await saga.query("__temporal_workflow_metadata")
+            await saga.query(METADATA_QUERY)
             raise failure(_INJECTED, REFUSED)
         if fault is Fault.LATE_REQUEST:
             # For the provider, an undo that is sent early is the same as a call that arrives late.

@@ -1,6 +1,10 @@
-"""The rows of the claims of ``once_per``. Each says which step has last claimed a business action.
+"""Stores the claims of ``once_per``. A claim says which step was the last to attempt a business action.
 
-A claim that pointed to another step, one that was undone, would let the action be done again. So a claim is sealed.
+Say that a refund is declared to happen once per order, and step 2 of saga A claims the refund of order 7. When saga B
+attempts the same refund, it reads that claim, and looks up whether A's step is still in effect (``saga/actions.py``).
+
+An attacker who pointed the claim at a step that was undone could have the refund paid again. So the step's number is
+in an envelope that opens only for this action, saga and execution.
 """
 
 from typing import NamedTuple
@@ -33,26 +37,32 @@ def sealed_claim(action: str, key: StepKey, claimed: int, envelope: Envelope) ->
 
 
 def claims_of(saga: ClosedSaga, decided: int, envelope: Envelope) -> tuple[Claim, ...]:
-    """The claims that a committed or kept saga holds, as of the time of its end."""
+    """Build the claims of the steps that a committed or kept saga leaves in effect. Other sagas hold no claims.
+
+    The claims are dated ``decided``, the time of the saga's end in microseconds since 1970.
+    """
     if saga.state not in LASTING:
         return ()
+
     claims: list[Claim] = []
     for step in saga.steps:
+        if not step.in_effect:
+            continue
         key = StepKey(saga.id, step.call.execution, step.no)
-        if step.in_effect:
-            actions = [lock for lock in step.call.locks if lock.startswith(ACTION)]
-            claims += [sealed_claim(action, key, decided, envelope) for action in actions]
+        # A step records its business actions among its locks, with a prefix.
+        actions = [lock for lock in step.call.locks if lock.startswith(ACTION)]
+        claims += [sealed_claim(action, key, decided, envelope) for action in actions]
     return tuple(claims)
 
 
 def read_claimant(action: str, envelope: Envelope, connection: Connection) -> StepKey | None:
-    """The step that has last claimed an action. Raises ``AuditError`` if its row is not authentic."""
+    """Return the step that last claimed an action. Raises ``AuditError`` if the claim was tampered with."""
     row = connection.execute(select(ClaimRow.saga, ClaimRow.execution, ClaimRow.step).filter_by(action=action)).first()
     if row is None:
         return None
-    saga_id, execution, step = row
+    saga_id, execution, sealed_step = row
     try:
-        step_no = int(envelope.open(step, _place_of(action, saga_id, execution)))
+        step_no = int(envelope.open(sealed_step, _place_of(action, saga_id, execution)))
     except Undecodable as error:
         raise AuditError(f"the claim of {action} can't be read: {error}") from error
     return StepKey(saga_id, execution, step_no)
@@ -65,9 +75,9 @@ def write_claim(claim: Claim, connection: Connection) -> None:
 
 
 def restore_claim(claim: Claim, connection: Connection) -> None:
-    """Write the claim of a saga that has ended, in case a restore has lost it.
+    """Write the claim of a saga that has ended, in case the database was restored from a backup that lacks it.
 
-    A later claim stays: the saga may have been revoked before its record could be written.
+    A newer claim is kept: this saga may have been revoked, and the action claimed again, before its record is written.
     """
     claimed = connection.scalar(select(ClaimRow.claimed).filter_by(action=claim.action))
     if claimed is None or claimed < claim.claimed:
@@ -75,5 +85,5 @@ def restore_claim(claim: Claim, connection: Connection) -> None:
 
 
 def _place_of(action: str, saga_id: str, execution: str) -> Place:
-    """The place of a claim. An action's name is a digest that includes its tenant."""
+    """The place to which a claim's envelope is bound. It names no tenant, because the action's digest includes one."""
     return Place("", "claim", (action, saga_id, execution))

@@ -1,10 +1,14 @@
-"""The summary line of a saga in a list (user, description, money, cause), and the filters for searching lines."""
+"""The line that stands for a saga in a list, and the filters by which sagas are searched.
+
+A saga that called ``book_hotel(city="Oslo")`` and got the booking id ``bk_7`` has the summary "Book hotel: Oslo". An
+operator can find it by the tool or by the id, because each becomes a *search term*: a hash of "tool book_hotel" or of
+"id bk_7". A search hashes its filters in the same way, so the index needs no provider's id in plain text.
+"""
 
 import hashlib
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
@@ -17,8 +21,13 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.model.values import kind_of
 
-_FIELD = re.compile(r"\{(\w+)\}")
-_LONGEST_SUMMARY, _LONGEST_VALUE, _MAX_TERMS = 200, 60, 1_000
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
+"""A field's name in the summary that a tool declares, such as ``{city}``."""
+
+_LONGEST_SUMMARY = 200
+_LONGEST_VALUE = 60
+_VALUES_PER_CALL = 3
+_MAX_TERMS = 1_000
 
 
 class Contents(Frozen):
@@ -40,7 +49,7 @@ class SagaLine(Contents):
 
 
 class Filters(Frozen):
-    """What sagas are chosen by, in a list and for a revocation. See ``Selection``."""
+    """The criteria that select sagas, for a list or for a revocation. ``Selection`` describes each field."""
 
     user: str | None = Field(default=None, min_length=1, max_length=256, pattern=r"^[^\x00]*$")
     thread: str | None = Field(default=None, min_length=1, max_length=2048)
@@ -55,8 +64,15 @@ class Filters(Frozen):
     @property
     def terms(self) -> list[str]:
         """The search terms that a saga must have, the most selective first."""
-        given = {"id": self.id, "thread": self.thread, "batch": self.batch, "build": self.build, "tool": self.tool}
-        return [term(kind, value) for kind, value in (*given.items(), ("queue", self.task_queue)) if value]
+        values_by_kind = {
+            "id": self.id,
+            "thread": self.thread,
+            "batch": self.batch,
+            "build": self.build,
+            "tool": self.tool,
+            "queue": self.task_queue,
+        }
+        return [term(kind, value) for kind, value in values_by_kind.items() if value]
 
 
 class Search(Filters):
@@ -68,12 +84,13 @@ class Search(Filters):
     limit: int = Field(default=25, ge=1, le=100)
 
     def covers(self, started: datetime, saga_id: str) -> bool:
-        """Whether a saga is within the dates, and after the earlier pages."""
-        return (
-            (self.since is None or self.since <= started)
-            and (self.until is None or started < self.until)
-            and (self.after is None or (started, saga_id) < (self.after, self.after_id))
-        )
+        """Whether a saga started within the dates, and belongs to this page or a later one."""
+        if self.since is not None and started < self.since:
+            return False
+        if self.until is not None and started >= self.until:
+            return False
+        # The list runs from new to old. Ids order the sagas that started at the same time.
+        return self.after is None or (started, saga_id) < (self.after, self.after_id)
 
 
 def term(kind: str, value: str) -> str:
@@ -89,79 +106,145 @@ def contents_of(
     *,
     labels: Mapping[str, str] | None = None,
 ) -> Contents:
-    """Build a saga's summary, amounts and search terms from its steps with effects. ``labels`` adds terms by kind."""
-    # The id of a batch's saga, and that of a turn, begin with the batch or the conversation.
-    prefix = saga_id.partition("/")[0] if "/" in saga_id else ""
+    """Build a saga's summary, amounts and search terms from its steps with effects.
+
+    ``labels`` adds search terms by their kind, as in ``{"build": "v7"}``.
+    """
+    terms = _search_terms(saga_id, steps, tools, labels or {})
+
+    # The line of a saga that was rolled back shows what it attempted. Other lines show only what is in effect.
+    shown = steps
+    if state is SagaState.OPEN or state in LASTING:
+        shown = [step for step in steps if not _was_refused_or_undone(step)]
+
+    money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(shown, tools).items())
+    summary = masked(_summary(shown, tools))[:_LONGEST_SUMMARY]
+    return Contents(summary=summary, money=money, terms=terms)
+
+
+def _was_refused_or_undone(step: RecordedStep) -> bool:
+    return step.outcome is Outcome.REFUSED or step.compensation is not Compensation.NONE
+
+
+def _search_terms(
+    saga_id: str, steps: Sequence[RecordedStep], tools: Toolset, labels: Mapping[str, str]
+) -> frozenset[str]:
+    """Return the terms that find a saga: its origin, its labels, its tools, and the ids in its calls.
+
+    Beyond ``_MAX_TERMS``, the last in that order are dropped.
+    """
+    searchable = [("id", saga_id)]
     session = steps[0].call.session if steps else None
-    origin = {"id": saga_id, "thread": session, "batch": "" if session else prefix}
-    named = [(kind, value) for kind, value in (*origin.items(), *(labels or {}).items()) if value]
-    named += [("tool", step.tool) for step in steps]
+    if session:
+        searchable.append(("thread", session))
+    elif "/" in saga_id:
+        # Such an id begins with the name of a conversation or of a batch, and this saga has no conversation.
+        searchable.append(("batch", saga_id.partition("/")[0]))
+    searchable += labels.items()
+    searchable = [(kind, value) for kind, value in searchable if value]
+
+    searchable += [("tool", step.tool) for step in steps]
     for step in steps:
-        tool = tools.find(step.tool)
-        declared = {**tool.trust.argument_ids, **tool.trust.result_ids} if tool else {}
-        named += [
-            ("id", id_) for id_ in ids_in([step.args, step.result], {name for name in declared if declared[name]})
-        ]
-    terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
-    if state in {SagaState.OPEN, *LASTING}:
-        # Leave out the calls that were refused or undone.
-        steps = [
-            step for step in steps if step.outcome is not Outcome.REFUSED and step.compensation is Compensation.NONE
-        ]
-    money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(steps, tools).items())
-    return Contents(summary=masked(_summary(steps, tools))[:_LONGEST_SUMMARY], money=money, terms=terms)
+        ids = ids_in([step.args, step.result], _declared_id_fields(step, tools))
+        searchable += [("id", id_) for id_ in ids]
+
+    distinct = list(dict.fromkeys(searchable))
+    return frozenset(term(kind, value) for kind, value in distinct[:_MAX_TERMS])
+
+
+def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
+    """Return the arguments and result fields that a step's tool declares to be ids."""
+    tool = tools.find(step.tool)
+    if tool is None:
+        return set()
+    kinds_by_field = {**tool.trust.argument_ids, **tool.trust.result_ids}
+    return {field for field, kind in kinds_by_field.items() if kind}
 
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
-    """What a step held, captured or refunded, if its tool declares that."""
-    if (tool := tools.find(step.tool)) and tool.monitoring.money and step.result:
-        with suppress(ValidationError):
-            return Money.model_validate(step.result.get(tool.money_fields[0]))
-    return None
+    """Return the amount that a step held, captured or refunded; None unless its tool declares that it moves money."""
+    tool = tools.find(step.tool)
+    if tool is None or not tool.monitoring.money or not step.result:
+        return None
+    try:
+        return Money.model_validate(step.result.get(tool.money_fields[0]))
+    except ValidationError:
+        return None
 
 
 def net_amounts(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, int]:
-    """Return the net amount per currency: captures (or else holds) minus refunds. Undos are not subtracted."""
+    """Return the net amount per currency, in minor units: captures minus refunds. Undos are not subtracted.
+
+    Holds count only if nothing was captured, because a capture takes money that a hold has already counted.
+    """
     moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
     for step in steps:
-        if (amount := amount_of(step, tools)) and (move := tools.named(step.tool).monitoring.money):
+        amount = amount_of(step, tools)
+        if amount is None:
+            continue
+        if move := tools.named(step.tool).monitoring.money:
             moved[move][amount.currency] += amount.amount
+
     total = moved["capture"] or moved["hold"]
     total.subtract(moved["refund"])
     return dict(sorted(total.items()))
 
 
 def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
-    declared: list[str] = []
+    """Join the summaries that the steps' tools declare. If there are none, describe each call by its arguments."""
+    parts: list[str] = []
     for step in steps:
-        if (tool := tools.find(step.tool)) and tool.monitoring.summary:
-            fields = {**step.args, **(step.result or {})}
-            # A call that failed has no result.
-            if fields.keys() >= set(_FIELD.findall(tool.monitoring.summary)):
-                declared.append(_FIELD.sub(lambda name, fields=fields: str(fields[name[1]]), tool.monitoring.summary))
-    return " · ".join(dict.fromkeys(declared or map(_in_words, steps)))
+        declared = _declared_summary(step, tools)
+        if declared is not None:
+            parts.append(declared)
+    if not parts:
+        parts = [_default_summary(step) for step in steps]
+    return " · ".join(dict.fromkeys(parts))
 
 
-def _in_words(step: RecordedStep) -> str:
-    values = [
-        str(value)
-        for name, value in step.args.items()
-        if type(value) in {str, int, float} and not _is_id(name) and len(str(value)) <= _LONGEST_VALUE
-    ]
-    return step.tool.replace("_", " ").capitalize() + (f": {', '.join(values[:3])}" if values else "")
+def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
+    """Fill in a tool's template, such as "Flight to {city}", from a step's arguments and result."""
+    tool = tools.find(step.tool)
+    if tool is None or not tool.monitoring.summary:
+        return None
+
+    template = tool.monitoring.summary
+    values = {**step.args, **(step.result or {})}
+    if any(name not in values for name in _PLACEHOLDER.findall(template)):
+        # The template names a field of the result, and a call that failed has no result.
+        return None
+    return _PLACEHOLDER.sub(lambda placeholder: str(values[placeholder[1]]), template)
 
 
-def _is_id(name: str) -> bool:
-    return name == "id" or name.endswith("_arn") or kind_of(name) is not None
+def _default_summary(step: RecordedStep) -> str:
+    """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2"."""
+    values: list[str] = []
+    for name, value in step.args.items():
+        # Not ``isinstance``, for which a bool is an int.
+        is_text_or_number = type(value) in {str, int, float}
+        if is_text_or_number and not _is_named_like_id(name) and len(str(value)) <= _LONGEST_VALUE:
+            values.append(str(value))
+
+    title = step.tool.replace("_", " ").capitalize()
+    if not values:
+        return title
+    return f"{title}: {', '.join(values[:_VALUES_PER_CALL])}"
+
+
+def _is_named_like_id(field: str) -> bool:
+    return field == "id" or field.endswith("_arn") or kind_of(field) is not None
 
 
 def ids_in(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
-    """The values of the fields that are ``declared`` to be ids, or are named like ids."""
+    """Yield the ids at any depth of a JSON value: the fields that are ``declared`` to be ids, or are named like ids.
+
+    ``field`` is the name under which ``value`` itself is stored.
+    """
     if isinstance(value, dict):
         for name, item in value.items():
             yield from ids_in(item, declared, name)
     elif isinstance(value, list):
         for item in value:
             yield from ids_in(item, declared, field)
-    elif value is not None and (field in declared or _is_id(field)):
+    elif value is not None and (field in declared or _is_named_like_id(field)):
         yield str(value)

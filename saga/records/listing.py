@@ -1,12 +1,18 @@
-"""Lists and counts sagas with effects: unfinished ones from Temporal, and all others from their records."""
+"""Lists and counts the sagas that have effects, for the web page and the command line.
 
-from collections import Counter
+Neither source has them all. Temporal knows the sagas that are still running, and the records know those that have
+closed. A saga can be in both: one that committed yesterday has a record, and while it is being revoked it also has a
+running workflow. Such a saga appears once, with the start from its record and the state from its workflow.
+"""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from temporalio.client import Client, WorkflowExecution
 
 from countermand.saga.history.requests import SAGA_STATE, SAGA_USER, if_found, owner_query
-from countermand.saga.history.steps import recorded_steps
+from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
@@ -14,8 +20,9 @@ from countermand.saga.model.types import Effect, Frozen, Principal
 from countermand.saga.records.lines import SagaLine, Search, contents_of
 from countermand.saga.records.store import records_of
 
-_MAX_UNDER_WAY = 5_000
-_CHARTED = timedelta(days=30)
+_MAX_RUNNING = 5_000
+_CHART_PERIOD = timedelta(days=30)
+_FAILED_TOOLS_SHOWN = 5
 
 
 class Overview(Frozen):
@@ -26,68 +33,122 @@ class Overview(Frozen):
     failed_tools: list[tuple[str, int]]
 
 
+@dataclass(frozen=True)
+class _RunningSaga:
+    """A saga with its newest running workflow, and its recorded line if an earlier workflow has closed it."""
+
+    id: str
+    run: WorkflowExecution
+    recorded: SagaLine | None
+
+    @property
+    def started(self) -> datetime:
+        return self.recorded.started if self.recorded else self.run.start_time
+
+    @property
+    def state(self) -> SagaState:
+        return SagaState(self.run.typed_search_attributes[SAGA_STATE])
+
+    @property
+    def user(self) -> str | None:
+        return self.run.typed_search_attributes.get(SAGA_USER)
+
+    def may_match(self, search: Search) -> bool:
+        """Apply all filters but the search terms, for which the saga's history may have to be read."""
+        if not search.covers(self.started, self.id):
+            return False
+        return search.state in {None, self.state} and search.user in {None, self.user}
+
+
 async def search_sagas(client: Client, scope: Principal, search: Search) -> list[SagaLine]:
-    """A page of a user's sagas; without a user in ``scope``, of the tenant's."""
-    runs, recorded = await _under_way(client, scope)
-    starts = [(recorded[saga].started if saga in recorded else run.start_time, saga) for saga, run in runs.items()]
+    """Return a page of a user's sagas, the newest first. If ``scope`` names no user, the page is of its tenant's."""
+    running = await _running_sagas(client, scope)
+
+    # Each source supplies up to a full page, since the newest sagas may all be in one of them.
+    lines = await _search_running(client, running, search)
+    lines += await records_of(client).search(client, scope, search, without=[saga.id for saga in running])
+
+    lines.sort(key=lambda line: (line.started, line.id), reverse=True)
+    return lines[: search.limit]
+
+
+async def _search_running(client: Client, running: list[_RunningSaga], search: Search) -> list[SagaLine]:
+    """Return the lines of the newest running sagas that match, and read no more histories than a page needs."""
     lines: list[SagaLine] = []
-    for started, saga in sorted(starts, reverse=True):
-        run, user = runs[saga], runs[saga].typed_search_attributes.get(SAGA_USER)
-        if search.covers(started, saga) and search.state in {None, _state(run)} and search.user in {None, user}:
-            line = recorded.get(saga) or await _from_history(client, run)
-            if line.terms.issuperset(search.terms):
-                lines.append(line.model_copy(update={"state": _state(run)}))
-            if len(lines) == search.limit:
-                break
-    lines += await records_of(client).search(client, scope, search, without=[*runs])
-    return sorted(lines, key=lambda line: (line.started, line.id), reverse=True)[: search.limit]
+    for saga in sorted(running, key=lambda saga: (saga.started, saga.id), reverse=True):
+        if not saga.may_match(search):
+            continue
+        line = saga.recorded or await _line_from_history(client, saga)
+        if line.terms.issuperset(search.terms):
+            lines.append(line.model_copy(update={"state": saga.state}))
+        if len(lines) == search.limit:
+            break
+    return lines
 
 
 async def read_overview(client: Client, scope: Principal) -> Overview:
     """Count the sagas that ``search_sagas`` lists."""
-    runs, recorded = await _under_way(client, scope)
-    counts = await records_of(client).counts(scope)
-    changes = [(count.hour, count.state, count.sagas) for count in counts]
-    changes += [(line.started, line.state, -1) for line in recorded.values()]
-    changes += [
-        (recorded[saga].started if saga in recorded else run.start_time, _state(run), 1) for saga, run in runs.items()
-    ]
-    since = datetime.now(UTC) - _CHARTED
-    states, hours, failed = dict.fromkeys(SagaState, 0), dict[datetime, Counter[SagaState]](), Counter[str]()
-    for started, state, change in changes:
-        states[state] += change
-        if (hour := started.replace(minute=0, second=0, microsecond=0)) >= since:
-            hours.setdefault(hour, Counter())[state] += change
-    for count in counts:
-        if count.failed_tool and count.hour >= since:
-            failed[count.failed_tool] += count.sagas
-    return Overview(
-        states=states, hours={hour: +sagas for hour, sagas in hours.items()}, failed_tools=failed.most_common(5)
-    )
+    running = await _running_sagas(client, scope)
+    recorded_counts = await records_of(client).counts(scope)
+
+    chart_start = datetime.now(UTC) - _CHART_PERIOD
+    by_state = dict.fromkeys(SagaState, 0)
+    by_hour = defaultdict[datetime, Counter[SagaState]](Counter)
+    by_failed_tool = Counter[str]()
+
+    def add(started: datetime, state: SagaState, sagas: int) -> None:
+        by_state[state] += sagas
+        hour = started.replace(minute=0, second=0, microsecond=0)
+        if hour >= chart_start:
+            by_hour[hour][state] += sagas
+
+    for count in recorded_counts:
+        add(count.hour, count.state, count.sagas)
+        if count.failed_tool and count.hour >= chart_start:
+            by_failed_tool[count.failed_tool] += count.sagas
+
+    for saga in running:
+        if saga.recorded:
+            # The records have counted this saga already, in the state in which it last closed.
+            add(saga.started, saga.recorded.state, -1)
+        add(saga.started, saga.state, +1)
+
+    # A counter's unary plus drops the states whose count has fallen to zero.
+    hours = {hour: dict(+sagas) for hour, sagas in by_hour.items()}
+    return Overview(states=by_state, hours=hours, failed_tools=by_failed_tool.most_common(_FAILED_TOOLS_SHOWN))
 
 
-async def _under_way(client: Client, scope: Principal) -> tuple[dict[str, WorkflowExecution], dict[str, SagaLine]]:
-    """Return two mappings by saga id: each unfinished saga's newest running workflow, and its recorded line, if any."""
+async def _running_sagas(client: Client, scope: Principal) -> list[_RunningSaga]:
+    """Return each saga of a user or a tenant that has a running workflow."""
     query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"
-    listed = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_UNDER_WAY)]
-    runs = {saga_id_of(run.id): run for run in sorted(listed, key=lambda run: run.start_time)}
-    return runs, {line.id: line for line in reversed(await records_of(client).lines_of(client, scope, [*runs]))}
+    runs = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_RUNNING)]
+
+    # A saga may have several workflows, and a reused id several records. In both dicts, the newest is written last.
+    runs.sort(key=lambda run: run.start_time)
+    newest_runs = {saga_id_of(run.id): run for run in runs}
+    lines = await records_of(client).lines_of(client, scope, list(newest_runs))
+    newest_lines = {line.id: line for line in reversed(lines)}
+
+    return [_RunningSaga(saga_id, run, newest_lines.get(saga_id)) for saga_id, run in newest_runs.items()]
 
 
-def _state(run: WorkflowExecution) -> SagaState:
-    return SagaState(run.typed_search_attributes[SAGA_STATE])
-
-
-async def _from_history(client: Client, run: WorkflowExecution) -> SagaLine:
-    saga_id, tools = saga_id_of(run.id), tools_of(client)
-    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+async def _line_from_history(client: Client, saga: _RunningSaga) -> SagaLine:
+    """Build the line of a saga that has no record yet. Like a record, the line omits the steps that only read."""
+    tools = tools_of(client)
+    history = await if_found(client.get_workflow_handle(saga.id).fetch_history())
     steps = await recorded_steps(history.events, client.data_converter) if history else []
-    effects = [step for step in steps if not (tool := tools.find(step.tool)) or tool.effect is not Effect.READ]
+
+    effects: list[RecordedStep] = []
+    for step in steps:
+        tool = tools.find(step.tool)
+        if tool is None or tool.effect is not Effect.READ:
+            effects.append(step)
+
     return SagaLine(
-        **contents_of(saga_id, _state(run), effects, tools).model_dump(),
-        id=saga_id,
-        user=run.typed_search_attributes.get(SAGA_USER),
-        state=_state(run),
+        **contents_of(saga.id, saga.state, effects, tools).model_dump(),
+        id=saga.id,
+        user=saga.user,
+        state=saga.state,
         cause=None,
-        started=run.start_time,
+        started=saga.run.start_time,
     )

@@ -1,4 +1,8 @@
-"""Puts a saga's record into an envelope, with the keys of the client that writes or reads it."""
+"""Encrypts and decrypts the parts of a saga's record, with the payload keys of a Temporal client.
+
+A record holds the same arguments and results as the saga's history, so it gets the same protection: Countermand's
+envelope, and the user's own payload codec if the client has one.
+"""
 
 from dataclasses import replace
 from typing import Protocol, TypeVar, runtime_checkable
@@ -19,26 +23,29 @@ _MAX_BYTES = 2**29
 
 @runtime_checkable
 class _HasEnvelope(Protocol):
-    """Countermand's own payload codec."""
+    """Matches Countermand's own payload codec, which is in a higher layer and so can't be imported here."""
 
     @property
     def envelope(self) -> Envelope: ...
 
 
 def envelope_of(client: Client) -> Envelope:
-    """The envelope with a client's payload keys; one without keys if the client has none."""
+    """Return an envelope for records that has the client's payload keys, or no keys if the client has none."""
     codec = client.data_converter.payload_codec
     envelope = codec.envelope if isinstance(codec, _HasEnvelope) else Envelope()
     return replace(envelope, max_bytes=_MAX_BYTES)
 
 
 def place_of(kind: str, tenant: str, user: str | None, saga_id: str, execution: str) -> Place:
-    """The place of a part of a record. It has the columns that decide who may read the record."""
+    """Return the place to which the envelope of a record's line or body is bound.
+
+    The place includes the tenant and the user. So if their columns are changed, the record no longer opens.
+    """
     return Place(tenant, kind, (user, saga_id, execution))
 
 
 async def seal(client: Client, value: BaseModel, place: Place) -> bytes:
-    """Return the stored form of a part of a record."""
+    """Serialize and encrypt a record's line or body."""
     # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
     payloads = client.data_converter.payload_converter.to_payloads([value])
     if codec := _users_codec(client):
@@ -47,11 +54,13 @@ async def seal(client: Client, value: BaseModel, place: Place) -> bytes:
 
 
 async def unseal(client: Client, stored: bytes, place: Place, model: type[ModelT]) -> ModelT:
-    """Read a part of a record. Raises ``AuditError`` if it was changed or moved, or needs another key."""
+    """Reverse ``seal``. Raises ``AuditError`` if the value was changed or moved, or needs another key."""
     try:
-        payloads = [*Payloads.FromString(envelope_of(client).open(stored, place)).payloads]
+        serialized = envelope_of(client).open(stored, place)
     except Undecodable as error:
         raise AuditError(f"{error}; 'countermand audit verify' checks all records") from error
+
+    payloads = list(Payloads.FromString(serialized).payloads)
     if codec := _users_codec(client):
         payloads = await codec.decode(payloads)
     (value,) = client.data_converter.payload_converter.from_payloads(payloads, [model])
@@ -59,6 +68,6 @@ async def unseal(client: Client, stored: bytes, place: Place, model: type[ModelT
 
 
 def _users_codec(client: Client) -> PayloadCodec | None:
-    """The codec of a user who encrypts payloads in their own way. It encrypts the records too."""
+    """Return the client's payload codec, unless that is Countermand's, whose keys the envelope already has."""
     codec = client.data_converter.payload_codec
     return None if isinstance(codec, _HasEnvelope) else codec

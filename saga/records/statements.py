@@ -1,4 +1,14 @@
-"""The SQL of the record. Writers run one at a time, and a list reads little more than the rows that it returns."""
+"""The SQL that writes, deletes and searches the records. The tables are in ``saga/audit/database.py``.
+
+A saga can close more than once. Say that it commits on Monday, and is revoked on Tuesday. It then has:
+
+- two *closings*, each with the encrypted state in which a workflow left the saga, and each signed by an audit receipt;
+- one *record*, with the latest state in plain text, by which lists are filtered and sorted;
+- its search *terms*, its ``once_per`` *claims*, and a share in the *count* for its hour and state.
+
+Writers run one at a time, so they can read a row and then change it without a race. The queries follow the indexes, so
+that a list reads little more than the rows that it returns.
+"""
 
 import secrets
 from collections.abc import Collection
@@ -21,18 +31,35 @@ ColumnsT = TypeVarTuple("ColumnsT")
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 
-_COUNTED = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
+_COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
 
-# Each append runs these, and building a statement takes as long as running it.
-_KNOWN = select(RecordRow.id, RecordRow.decided, *_COUNTED).filter_by(
+# These are built once: each append runs them, and building a statement takes as long as running it.
+_FIND_RECORD = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).filter_by(
     saga=bindparam("saga"), execution=bindparam("execution")
 )
 _ADD_RECORD = insert(RecordRow).returning(RecordRow.id)
+# In an UPDATE, SQLAlchemy reserves the columns' own names for the parameters of SET.
 _ADD_TO_COUNT = (
     update(CountRow)
-    .filter_by(**{name: bindparam(f"of_{name}") for name in ("tenant", "hour", "state", "failed_tool")})
+    .filter_by(
+        tenant=bindparam("of_tenant"),
+        hour=bindparam("of_hour"),
+        state=bindparam("of_state"),
+        failed_tool=bindparam("of_failed_tool"),
+    )
     .values(sagas=CountRow.sagas + bindparam("change"))
 )
+
+
+class _Record(NamedTuple):
+    """The columns of a ``RecordRow``. Times are in microseconds since 1970."""
+
+    id: int
+    decided: int
+    tenant: str
+    started: int
+    state: str
+    failed_tool: str
 
 
 class Closing(NamedTuple):
@@ -51,96 +78,168 @@ def microseconds(time: datetime) -> int:
 
 
 def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
-    """Write a closing to its saga's record, and return the seal for the receipt to sign.
-
-    Retried closings may arrive out of order, so the one that was decided last sets the record's state.
-    """
-    saga, owner = closing.saga, closing.saga.principal
-    key = {"saga": saga.id, "execution": saga.steps[0].call.execution}
-    failed_tool = saga.failed_tool or ""
-    started, decided = microseconds(saga.started), microseconds(saga.decided)
-    known = connection.execute(_KNOWN, key).first()
-    if known is None:
-        row = {"tenant": owner.tenant, "account": owner.user, "state": saga.state, "failed_tool": failed_tool}
-        record = connection.scalars(_ADD_RECORD, {**key, **row, "started": started, "decided": decided}).one()
-        tenant, terms = owner.tenant, closing.terms
-        _count(connection, (tenant, started, saga.state, failed_tool), +1)
+    """Add a closing to its saga's record, and return the seal that the audit receipt at ``leaf`` must sign."""
+    saga = closing.saga
+    found = connection.execute(_FIND_RECORD, {"saga": saga.id, "execution": _execution_of(saga)}).first()
+    if found is None:
+        record = _add_record(saga, connection)
+        new_terms = closing.terms
     else:
-        record, tenant, started = known.id, known.tenant, known.started
-        terms = closing.terms.difference(connection.scalars(select(TermRow.term).filter_by(record=record)))
-        if decided >= known.decided:
-            failed_tool = failed_tool or known.failed_tool
-            latest = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
-            connection.execute(latest.filter_by(id=record))
-            _count(connection, (tenant, started, known.state, known.failed_tool), -1)
-            _count(connection, (tenant, started, saga.state, failed_tool), +1)
-    actions = tuple(claim.action for claim in closing.claims)
-    stored = StoredClosing(
-        leaf=leaf,
-        saga=saga.id,
-        execution=key["execution"],
-        tenant=tenant,
-        account=owner.user,
-        started=started,
-        decided=decided,
-        state=saga.state.value,
-        nonce=secrets.token_bytes(32),
-        indexed=Indexed(terms=tuple(sorted(closing.terms)), claims=actions).model_dump_json(),
-        line=closing.line,
-        body=closing.body,
-    )
-    own = ("leaf", "decided", "state", "nonce", "indexed", "line", "body")
-    connection.execute(insert(ClosingRow), {"record": record, **{name: getattr(stored, name) for name in own}})
+        record = _Record(*found)
+        known_terms = connection.scalars(select(TermRow.term).filter_by(record=record.id))
+        new_terms = closing.terms.difference(known_terms)
+        _update_record(record, saga, connection)
+
+    stored = _add_closing(closing, record, connection, leaf)
     for claim in closing.claims:
         restore_claim(claim, connection)
-    if terms:
-        rows = [{"record": record, "term": term, "tenant": tenant, "started": started} for term in terms]
-        connection.execute(insert(TermRow), rows)
+    if new_terms:
+        columns = {"record": record.id, "tenant": record.tenant, "started": record.started}
+        connection.execute(insert(TermRow), [{**columns, "term": term} for term in new_terms])
     return stored.seal
 
 
+def _execution_of(saga: ClosedSaga) -> str:
+    return saga.steps[0].call.execution
+
+
+def _add_record(saga: ClosedSaga, connection: Connection) -> _Record:
+    """Create and count the record of a saga that closes for the first time."""
+    tenant = saga.principal.tenant
+    failed_tool = saga.failed_tool or ""
+    started = microseconds(saga.started)
+    decided = microseconds(saga.decided)
+    columns = {
+        "saga": saga.id,
+        "execution": _execution_of(saga),
+        "tenant": tenant,
+        "account": saga.principal.user,
+        "state": saga.state,
+        "failed_tool": failed_tool,
+        "started": started,
+        "decided": decided,
+    }
+    record_id = connection.scalars(_ADD_RECORD, columns).one()
+
+    record = _Record(record_id, decided, tenant, started, saga.state, failed_tool)
+    _change_count(record, +1, connection)
+    return record
+
+
+def _update_record(record: _Record, saga: ClosedSaga, connection: Connection) -> None:
+    """Give a record the state in which its saga has closed again, and move the record to that state's count."""
+    decided = microseconds(saga.decided)
+    if decided < record.decided:
+        # The append of an earlier closing was retried, and arrives after that of a later closing.
+        return
+
+    failed_tool = saga.failed_tool or record.failed_tool
+    statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
+    connection.execute(statement.filter_by(id=record.id))
+    _change_count(record, -1, connection)
+    _change_count(record._replace(state=saga.state, failed_tool=failed_tool), +1, connection)
+
+
+def _add_closing(closing: Closing, record: _Record, connection: Connection, leaf: int) -> StoredClosing:
+    """Insert a closing's row, and return all that its seal covers, which includes some of the record's columns."""
+    saga = closing.saga
+    indexed = Indexed(terms=tuple(sorted(closing.terms)), claims=tuple(claim.action for claim in closing.claims))
+    stored = StoredClosing(
+        leaf=leaf,
+        saga=saga.id,
+        execution=_execution_of(saga),
+        tenant=record.tenant,
+        account=saga.principal.user,
+        started=record.started,
+        decided=microseconds(saga.decided),
+        state=saga.state.value,
+        nonce=secrets.token_bytes(32),
+        indexed=indexed.model_dump_json(),
+        line=closing.line,
+        body=closing.body,
+    )
+    columns = {
+        "record": record.id,
+        "leaf": stored.leaf,
+        "decided": stored.decided,
+        "state": stored.state,
+        "nonce": stored.nonce,
+        "indexed": stored.indexed,
+        "line": stored.line,
+        "body": stored.body,
+    }
+    connection.execute(insert(ClosingRow), columns)
+    return stored
+
+
 def remove(records: Collection[int], connection: Connection) -> None:
-    """Delete records with everything that refers to them."""
-    for tenant, started, state, tool in connection.execute(select(*_COUNTED).where(RecordRow.id.in_(records))).all():
-        _count(connection, (tenant, started, state, tool), -1)
-    for saga, execution in connection.execute(
-        select(RecordRow.saga, RecordRow.execution).where(RecordRow.id.in_(records))
-    ).all():
+    """Delete records with their closings, terms and claims, and subtract them from the counts."""
+    is_removed = RecordRow.id.in_(records)
+
+    counted_rows = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(is_removed)
+    for row in connection.execute(counted_rows).all():
+        _change_count(_Record(*row), -1, connection)
+
+    # A claim is written before its saga has a record, so it refers to the saga and not to the record's id.
+    executions = select(RecordRow.saga, RecordRow.execution).where(is_removed)
+    for saga, execution in connection.execute(executions).all():
         connection.execute(delete(ClaimRow).filter_by(saga=saga, execution=execution))
+
     connection.execute(delete(TermRow).where(TermRow.record.in_(records)))
     connection.execute(delete(ClosingRow).where(ClosingRow.record.in_(records)))
-    connection.execute(delete(RecordRow).where(RecordRow.id.in_(records)))
+    connection.execute(delete(RecordRow).where(is_removed))
 
 
-def _count(connection: Connection, counted: tuple[str, int, str, str], change: int) -> None:
-    tenant, started, state, failed_tool = counted
-    key = {"tenant": tenant, "hour": started // HOUR, "state": state, "failed_tool": failed_tool}
-    values = {f"of_{name}": value for name, value in key.items()}
-    if not connection.execute(_ADD_TO_COUNT, {**values, "change": change}).rowcount:
-        connection.execute(insert(CountRow).values(**key, sagas=change))
+def _change_count(record: _Record, change: int, connection: Connection) -> None:
+    """Add ``change`` to the number of records that have this record's tenant, hour, state and failed tool."""
+    group = {
+        "tenant": record.tenant,
+        "hour": record.started // HOUR,
+        "state": record.state,
+        "failed_tool": record.failed_tool,
+    }
+    parameters = {f"of_{column}": value for column, value in group.items()}
+    updated = connection.execute(_ADD_TO_COUNT, {**parameters, "change": change})
+
+    if updated.rowcount == 0:
+        connection.execute(insert(CountRow).values(**group, sagas=change))
     elif change < 0:
-        connection.execute(delete(CountRow).filter_by(**key, sagas=0))
+        # This deletes the group's row only if the record was its last.
+        connection.execute(delete(CountRow).filter_by(**group, sagas=0))
 
 
 def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
     """Build the SQL conditions that select a user's records, or the whole tenant's if ``scope`` has no user."""
-    return [RecordRow.tenant == scope.tenant, *([RecordRow.account == scope.user] if scope.user else [])]
+    conditions = [RecordRow.tenant == scope.tenant]
+    if scope.user:
+        conditions.append(RecordRow.account == scope.user)
+    return conditions
 
 
 def matching(scope: Principal, search: Search, without: Collection[str]) -> Select[int]:
-    """Build the query for one page of record ids, the last one to begin first."""
+    """Build the query for one page of record ids, the newest first. It skips the sagas named in ``without``."""
     query = select(RecordRow.id).where(RecordRow.saga.not_in(without))
-    query, started = _filtered(query, scope, search, is_rare_state=search.state not in {None, SagaState.COMMITTED})
+    # Most sagas commit, so any other state narrows the search a lot.
+    is_rare_state = search.state not in {None, SagaState.COMMITTED}
+    query, started = _filtered(query, scope, search, is_rare_state=is_rare_state)
     if search.state:
         query = query.where(RecordRow.state == search.state)
     if search.after:
+        # This is ``(started, saga) < (after, after_id)``, in a form that bounds the index on the start.
         after = microseconds(search.after)
         query = query.where(started <= after, or_(started < after, RecordRow.saga < search.after_id))
     return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
 
 
 def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
-    """Build the query for the committed and kept sagas that precede a time and an id, the last one to end first."""
+    """Build the query for committed and kept sagas, the most recently ended first.
+
+    Args:
+        scope: The user or the tenant whose sagas are selected.
+        filters: Further criteria.
+        before: The end time and the id of the last saga on the previous page.
+        since: The earliest end time. Both times are in microseconds since 1970.
+    """
     ended, saga_id = before
     query = select(RecordRow.saga, RecordRow.execution, RecordRow.decided).where(
         RecordRow.state.in_(LASTING),
@@ -154,15 +253,25 @@ def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, sinc
 def _filtered(
     query: Select[*ColumnsT], scope: Principal, filters: Filters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
-    """Add the filters, so that the most selective one uses its index. Also returns that index's column of the start."""
+    """Add the filters to a query, in such a way that the database starts from the most selective index.
+
+    The database starts either from the rows of one search term, or from the records of a tenant, a user or a state.
+    Both tables have the saga's start in their indexes. This also returns the start column of the chosen table: a
+    caller that sorts by that column gets the index's own order.
+    """
     query = query.where(*owned_by(scope))
     terms = filters.terms
     started = RecordRow.started
-    has_rare_term = filters.id or filters.thread or filters.batch
-    if has_rare_term or (terms and not (scope.user or filters.user or is_rare_state)):
+
+    # An id, a thread or a batch selects few sagas. A tool, a build or a queue may select nearly all.
+    has_rare_term = bool(filters.id or filters.thread or filters.batch)
+    has_selective_column = bool(scope.user or filters.user or is_rare_state)
+    if has_rare_term or (terms and not has_selective_column):
+        most_selective = terms.pop(0)
         query = query.join(TermRow, TermRow.record == RecordRow.id)
-        query = query.where(TermRow.term == terms.pop(0), TermRow.tenant == scope.tenant)
+        query = query.where(TermRow.term == most_selective, TermRow.tenant == scope.tenant)
         started = TermRow.started
+
     for term in terms:
         other = aliased(TermRow)
         query = query.where(exists().where(other.record == RecordRow.id, other.term == term))
@@ -176,10 +285,12 @@ def _filtered(
 
 
 def counted(scope: Principal) -> Select[int, str, str, int]:
-    """The number of records by hour, state and failed tool."""
+    """Build the query for the number of records by start hour, state and failed tool."""
     if scope.user is None:
-        return select(CountRow.hour, CountRow.state, CountRow.failed_tool, CountRow.sagas).filter_by(
-            tenant=scope.tenant
-        )
-    groups = ((RecordRow.started // HOUR).label("hour"), RecordRow.state, RecordRow.failed_tool)
-    return select(*groups, func.count()).where(*owned_by(scope)).group_by("hour", *groups[1:])
+        precomputed = select(CountRow.hour, CountRow.state, CountRow.failed_tool, CountRow.sagas)
+        return precomputed.filter_by(tenant=scope.tenant)
+
+    # Counts are precomputed only for whole tenants.
+    hour = (RecordRow.started // HOUR).label("hour")
+    query = select(hour, RecordRow.state, RecordRow.failed_tool, func.count()).where(*owned_by(scope))
+    return query.group_by("hour", RecordRow.state, RecordRow.failed_tool)

@@ -1,8 +1,15 @@
-"""Writes, reads, searches and deletes the records of closed sagas."""
+"""Writes, reads, searches and deletes the records of closed sagas.
+
+Temporal deletes a history some days after its workflow has closed, but an operator may need to revoke the saga months
+later. So a saga that closes is copied to SQL, with all that its undos need. ``AuditWriter`` writes that record, in the
+transaction that appends the saga's audit entries, and ``Records`` reads it. ``statements.py`` describes the rows.
+
+Undos act on what a record says. So ``Records.find`` first checks the record against its signed audit receipts.
+"""
 
 import asyncio
 from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import NamedTuple, TypeVarTuple
@@ -43,6 +50,21 @@ _LINE = "summary of a saga"
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
 
+_EXPIRED_PER_SWEEP = 25 * _DELETED_AT_ONCE
+
+_FROM_FIRST_CLOSING = (
+    "started",
+    "task_queue",
+    "options",
+    "request",
+    "answer",
+    "repeated",
+    "thread",
+    "build",
+    "four_eyes",
+)
+"""The fields that describe a saga's original run. A later workflow, such as a revocation, must not replace them."""
+
 
 class Count(NamedTuple):
     """The number of sagas with the same start hour, state and failed tool."""
@@ -53,8 +75,8 @@ class Count(NamedTuple):
     sagas: int
 
 
-class Place(NamedTuple):
-    """An execution of a saga, and when it has ended."""
+class EndedSaga(NamedTuple):
+    """An execution of a saga, and the time at which it ended."""
 
     saga: str
     execution: str
@@ -68,7 +90,7 @@ class Records(ClosedSagas):
         database: Returns the database, or None while there is none; called in a thread.
         keys: Returns the keys whose receipts are trusted; called in a thread.
         retention: How long a saga is kept after its state last changed.
-        watermarks: Reveal a database that has gone back in time. Then no record or claim is read from it.
+        watermarks: Detect a database that has lost writes, as after a restore. Then no record or claim is read.
     """
 
     def __init__(
@@ -85,26 +107,23 @@ class Records(ClosedSagas):
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
-        stored = await asyncio.to_thread(self._verified, saga_id, execution)
+        stored = await asyncio.to_thread(self._verified_closings, saga_id, execution)
         closings: list[ClosedSaga] = []
         for closing in stored:
             place = place_of(_BODY, closing.tenant, closing.account, closing.saga, closing.execution)
             closings.append(await unseal(client, closing.body, place, ClosedSaga))
-        if not closings:
-            return None
-        # A later workflow may have taken over only some of the steps.
-        steps = {(step.no, step.tool): step for closing in closings for step in closing.steps}
-        of_first = ("started", "task_queue", "options", "request", "answer", "repeated", "thread", "build", "four_eyes")
-        own = {name: getattr(closings[0], name) for name in of_first}
-        return closings[-1].model_copy(update={**own, "steps": tuple(steps[name] for name in sorted(steps))})
+        return _merge(closings) if closings else None
 
     @override
     async def why_gone(self, saga_id: str) -> str | None:
-        rows = await self._rows(select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1))
+        # Audit receipts are never deleted, so they still show a saga whose record is gone.
+        last_receipt = select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1)
+        rows = await self._rows(last_receipt)
         if not rows:
             return None
+
         closed = Receipt.model_validate_json(rows[0].body).time
-        if microseconds(closed) >= self._horizon():
+        if microseconds(closed) >= self._expiry_cutoff():
             return f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and has no record: it had no effect, or was erased"
         return (
             f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and records are kept for "
@@ -113,20 +132,22 @@ class Records(ClosedSagas):
 
     @override
     async def delete_expired(self) -> None:
-        await self._delete(select(RecordRow.id).where(RecordRow.decided < self._horizon()).limit(25 * _DELETED_AT_ONCE))
+        expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
+        await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
 
     async def check_current(self) -> None:
-        """Raise ``LogBehind`` if the database has gone back in time."""
+        """Raise ``LogBehind`` if the database has lost writes, as after a restore from a backup."""
 
         def check() -> None:
             if (engine := self._database()) is not None:
+                # Beginning the transaction is the check.
                 with self._reading_current(engine):
                     return
 
         await asyncio.to_thread(check)
 
     async def claimant(self, client: Client, action: str) -> StepKey | None:
-        """The step that has last claimed a business action."""
+        """Return the step that last claimed a business action of ``once_per``, if any has."""
 
         def read() -> StepKey | None:
             with self._reading_current(self._database_of_claims()) as connection:
@@ -135,10 +156,13 @@ class Records(ClosedSagas):
         return await asyncio.to_thread(read)
 
     async def claim(self, client: Client, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
-        """Claim an action for the step ``key``. Returns False if its current claimant is not ``replacing``."""
+        """Claim an action for the step ``key``, as a compare-and-swap.
+
+        ``replacing`` is the claimant that the caller has seen. Returns False if the claimant has changed since.
+        """
         envelope = envelope_of(client)
 
-        def write() -> bool:
+        def swap() -> bool:
             with writing(self._database_of_claims()) as connection:
                 if claims.read_claimant(action, envelope, connection) != replacing:
                     return False
@@ -146,29 +170,38 @@ class Records(ClosedSagas):
                 claims.write_claim(claims.sealed_claim(action, key, now, envelope), connection)
                 return True
 
-        return await asyncio.to_thread(write)
+        return await asyncio.to_thread(swap)
 
     async def search(
         self, client: Client, scope: Principal, search: Search, without: Collection[str] = ()
     ) -> list[SagaLine]:
-        """A page of a user's or a tenant's sagas, ``without`` those of some ids."""
+        """Return a page of a user's or a tenant's sagas. The saga ids in ``without`` are skipped."""
         return await self._lines(client, statements.matching(scope, search, without))
 
     async def lasting(
         self, scope: Principal, filters: Filters, ended: datetime, saga_id: str, *, limit: int
-    ) -> list[Place]:
-        """The committed and kept sagas that have ended before this one, the last one first."""
-        query = statements.lasting(scope, filters, (microseconds(ended), saga_id), since=self._horizon()).limit(limit)
-        rows = await self._rows(query)
-        return [Place(saga, execution, EPOCH + timedelta(microseconds=decided)) for saga, execution, decided in rows]
+    ) -> list[EndedSaga]:
+        """Return a page of committed and kept sagas, the most recently ended first.
+
+        ``ended`` and ``saga_id`` are those of the last saga on the previous page.
+        """
+        before = (microseconds(ended), saga_id)
+        query = statements.lasting(scope, filters, before, since=self._expiry_cutoff())
+        rows = await self._rows(query.limit(limit))
+        return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
 
     async def lines_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaLine]:
-        """The sagas of these ids, the newest first."""
+        """Return the lines of the sagas with these ids that belong to ``scope``, the newest first."""
+        if not saga_ids:
+            return []
+
         # Filter by owner in Python: in SQL, the database would use the owner index instead of the id index.
-        named = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
-        rows = await self._rows(named) if saga_ids else ()
-        owned = [id_ for id_, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
-        return await self._lines(client, owned) if owned else []
+        query = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
+        rows = await self._rows(query)
+        owned = [record for record, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
+        if not owned:
+            return []
+        return await self._lines(client, owned)
 
     async def counts(self, scope: Principal) -> list[Count]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
@@ -178,13 +211,15 @@ class Records(ClosedSagas):
         ]
 
     async def ids_of(self, owner: Principal) -> set[str]:
-        """The sagas of a user."""
-        return {saga for (saga,) in await self._rows(select(RecordRow.saga).where(*owned_by(owner)))}
+        """Return the ids of a user's recorded sagas."""
+        rows = await self._rows(select(RecordRow.saga).where(*owned_by(owner)))
+        return {row.saga for row in rows}
 
     async def erase(self, owner: Principal) -> None:
         """Delete the records of a user."""
         await self._delete(select(RecordRow.id).where(*owned_by(owner)))
         if engine := await asyncio.to_thread(self._database):
+            # SQLite's write-ahead log would still hold the deleted rows.
             await asyncio.to_thread(truncate_journal, engine)
 
     def _database_of_claims(self) -> Engine:
@@ -194,43 +229,63 @@ class Records(ClosedSagas):
 
     @contextmanager
     def _reading_current(self, engine: Engine) -> Generator[Connection]:
-        """A read transaction in which a missing row is evidence. Raises ``LogBehind`` if it would be none."""
+        """Begin a read transaction, and raise ``LogBehind`` if the database has lost writes.
+
+        Callers conclude from a missing claim or record that nothing happened, which is wrong after a restore.
+        """
         with reading(engine) as connection:
             if self._watermarks is not None:
                 self._watermarks.check(connection)
             yield connection
 
-    def _verified(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
-        """Verify all of a saga's records, and return the closings of ``execution``, or of the newest unexpired one."""
+    def _verified_closings(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
+        """Return the closings of one execution of a saga; by default, of the newest execution that has not expired.
+
+        The records of all its executions are verified, because a changed row could otherwise steer that choice.
+        """
         if (engine := self._database()) is None:
             return []
-        newest: list[StoredClosing] = []
+
+        chosen: list[StoredClosing] = []
         with self._reading_current(engine) as connection:
-            executions = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
-            for record in connection.scalars(executions).all():
+            oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
+            for record in connection.scalars(oldest_first).all():
                 closings = closings_of(connection, record)
                 if fault := record_fault(connection, record, closings, self._keys()):
                     raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
-                if closings[-1].execution == execution if execution else closings[-1].decided >= self._horizon():
-                    newest = closings
-        return newest
+
+                latest = closings[-1]
+                if execution:
+                    if latest.execution == execution:
+                        chosen = closings
+                elif latest.decided >= self._expiry_cutoff():
+                    chosen = closings
+        return chosen
 
     async def _lines(self, client: Client, records: Select[int] | list[int]) -> list[SagaLine]:
-        where_stored = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
+        """Return one line for each record, the newest first. ``records`` is their ids, or a query for the ids.
+
+        A saga that closed several times has the text of its first closing, and the state and cause of its last.
+        """
+        place_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
         rows = await self._rows(
-            select(RecordRow.id, RecordRow.started, ClosingRow.line, *where_stored)
+            select(RecordRow.id, RecordRow.started, ClosingRow.line, *place_columns)
             .join(ClosingRow, ClosingRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
             .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.leaf)
         )
+
         lines: dict[int, SagaLine] = {}
         for record, started, sealed, tenant, account, saga, execution in rows:
             line = await unseal(client, sealed, place_of(_LINE, tenant, account, saga, execution), SagaLine)
+            first_line = lines.get(record, line)
             latest = {"state": line.state, "cause": line.cause, "started": EPOCH + timedelta(microseconds=started)}
-            lines[record] = lines.get(record, line).model_copy(update=latest)
-        return [*lines.values()]
+            lines[record] = first_line.model_copy(update=latest)
+        return list(lines.values())
 
     async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
+        """Run a query in a thread. A database that does not exist yet has no rows."""
+
         def read() -> Sequence[Row[*ColumnsT]]:
             if (engine := self._database()) is None:
                 return ()
@@ -240,23 +295,41 @@ class Records(ClosedSagas):
         return await asyncio.to_thread(read)
 
     async def _delete(self, query: Select[int]) -> None:
+        """Delete the records whose ids a query selects, in several short transactions."""
+
         def delete(records: list[int]) -> None:
             if engine := self._database():
                 with writing(engine) as connection:
                     statements.remove(records, connection)
 
-        records = [record for (record,) in await self._rows(query)]
+        records = [row.id for row in await self._rows(query)]
         for first in range(0, len(records), _DELETED_AT_ONCE):
             await asyncio.to_thread(delete, records[first : first + _DELETED_AT_ONCE])
 
-    def _horizon(self) -> int:
+    def _expiry_cutoff(self) -> int:
+        """The time before which a saga must have ended for its record to be expired, in microseconds since 1970."""
         return microseconds(datetime.now(UTC) - self._retention)
+
+
+def _merge(closings: Sequence[ClosedSaga]) -> ClosedSaga:
+    """Combine a saga's closings, given oldest first, into its present state."""
+    # A later workflow may have taken over only some of the steps. So each step comes from the last closing that has it.
+    steps: dict[tuple[int, str], RecordedStep] = {}
+    for closing in closings:
+        for step in closing.steps:
+            steps[step.no, step.tool] = step
+    ordered_steps = tuple(steps[key] for key in sorted(steps))
+
+    original = {field: getattr(closings[0], field) for field in _FROM_FIRST_CLOSING}
+    return closings[-1].model_copy(update={**original, "steps": ordered_steps})
 
 
 def records_of(client: Client) -> Records:
     """Return a client's store of closed sagas, or an empty store if it has no audit log."""
     records = closed_sagas_of(client)
-    return records if isinstance(records, Records) else Records(lambda: None, Keyring, timedelta())
+    if isinstance(records, Records):
+        return records
+    return Records(database=lambda: None, keys=Keyring, retention=timedelta())
 
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
@@ -271,12 +344,12 @@ async def prepare(client: Client, saga: ClosedSaga) -> Closing:
         cause=saga.cause,
         started=saga.started,
     )
-    where_stored = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
+    place_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
     return Closing(
         saga,
         contents.terms,
-        line=await seal(client, line, place_of(_LINE, *where_stored)),
-        body=await seal(client, saga, place_of(_BODY, *where_stored)),
+        line=await seal(client, line, place_of(_LINE, *place_columns)),
+        body=await seal(client, saga, place_of(_BODY, *place_columns)),
         claims=claims.claims_of(saga, microseconds(saga.decided), envelope_of(client)),
     )
 
@@ -297,6 +370,7 @@ class AuditWriter(Interceptor):
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
+        # This intercepts nothing. It is the SDK's way to pass a fact about the worker into the workflow sandbox.
         input.unsafe_extern_functions[HAS_LOG] = lambda: True
 
     @activity.defn(name=APPEND)
@@ -313,22 +387,30 @@ class AuditWriter(Interceptor):
 async def append_closed(
     client: Client, log: AuditLog, entries: SagaEntries, closed: ClosedSaga | None, *, task_queue: str, build: str
 ) -> Receipt:
-    """Append a saga's entries with its record, if it has one. The saga has run on this task queue and build."""
-    record = None
+    """Append a saga's entries to the audit log, and write its record in the same transaction.
+
+    ``closed`` is None if the saga gets no record. ``task_queue`` and ``build`` say where the closing workflow ran.
+    """
+    write_record = None
     if closed is not None:
-        steps = tuple([await _in_full(client, step) for step in closed.steps])
+        steps = [await _with_full_payloads(client, step) for step in closed.steps]
         # The build of a later revocation says nothing about the saga's calls.
-        of_worker = {"task_queue": task_queue, "build": build if closed.state in LASTING else ""}
-        closed = closed.model_copy(update={"steps": steps, **of_worker})
-        record = partial(write, await prepare(client, closed))
-    return await asyncio.to_thread(log.append, entries.saga_id, entries.entries, record)
+        build_of_calls = build if closed.state in LASTING else ""
+        closed = closed.model_copy(update={"steps": tuple(steps), "task_queue": task_queue, "build": build_of_calls})
+        write_record = partial(write, await prepare(client, closed))
+    return await asyncio.to_thread(log.append, entries.saga_id, entries.entries, write_record)
 
 
-async def _in_full(client: Client, step: RecordedStep) -> RecordedStep:
-    """Fill in a step's ``left_out`` arguments and result from its history, which the record will outlive."""
-    if step.left_out is not None:
-        # If they are lost, the log still gets its entries, and an undo of this step reports the loss.
-        with suppress(ApplicationError):
-            payloads = await read_left_out(client, step.call, step.tool, step.left_out)
-            return step.model_copy(update={**payloads._asdict(), "left_out": None})
-    return step
+async def _with_full_payloads(client: Client, step: RecordedStep) -> RecordedStep:
+    """Fetch the arguments and the result that a step has only as a reference to its history (``left_out``).
+
+    The record needs the values themselves, because it outlives that history.
+    """
+    if step.left_out is None:
+        return step
+    try:
+        payloads = await read_left_out(client, step.call, step.tool, step.left_out)
+    except ApplicationError:
+        # The payloads are lost. The log must still get its entries, and an undo of this step will report the loss.
+        return step
+    return step.model_copy(update={**payloads._asdict(), "left_out": None})

@@ -20,7 +20,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal, Text
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import Filters, contents_of, ids_in, net_amounts
-from countermand.saga.records.store import Place, records_of
+from countermand.saga.records.store import EndedSaga, records_of
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -159,7 +159,7 @@ async def read_page(client: Client, selection: Selection, cursor: Cursor, *, lim
     return Page(sagas=(), next=None)
 
 
-def _chosen(client: Client, record: ClosedSaga, place: Place) -> ChosenSaga:
+def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
     tools = tools_of(client)
     in_effect = [step for step in reversed(record.steps) if step.in_effect]
     steps: list[ChosenStep] = []

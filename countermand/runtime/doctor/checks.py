@@ -1,4 +1,8 @@
-"""The checks: each judges one fact, and says how to fix it."""
+"""The checks of ``countermand doctor``. Each judges facts that ``facts.py`` has collected, and says what to fix.
+
+A check does no I/O, so a test can give it any installation as data. For example, a retention of one day results in
+``Finding(check="retention", status=WARNING, found="histories are kept for 1 days, ...", fix="temporal operator ...")``.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -40,8 +44,11 @@ class Finding(Frozen):
 
 
 def diagnose(facts: Facts) -> tuple[Finding, ...]:
-    """Run all checks. Those of a server that can't be reached are left out."""
-    return tuple(finding for check in _CHECKS for finding in check(facts))
+    """Run all checks. If a server can't be reached, one finding says so, and its other checks are skipped."""
+    findings: list[Finding] = []
+    for check in _CHECKS:
+        findings += check(facts)
+    return tuple(findings)
 
 
 def _ok(check: str, observed: str) -> Finding:
@@ -63,6 +70,8 @@ def from_message(check: str, message: str) -> Finding:
 
 
 def _settings(facts: Facts) -> Iterator[Finding]:
+    """Warn of misspelled variables. An invalid value would have stopped the command before its checks."""
+    # Compare without the prefix, which would make all names look alike.
     names = [known.removeprefix(PREFIX) for known in VARIABLES]
     for name in facts.unknown_variables:
         similar = get_close_matches(name.removeprefix(PREFIX), names, n=1)
@@ -78,13 +87,18 @@ def _programs(facts: Facts) -> Iterator[Finding]:
 
 
 def _temporal(facts: Facts) -> Iterator[Finding]:
+    """Check Temporal's version, and then everything that needs a connection to it."""
     temporal = facts.temporal
     if isinstance(temporal, str):
         yield from_message("temporal", temporal)
         return
+
     observed = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
-    old = _older(temporal.version, OLDEST_TEMPORAL)
-    yield _error("temporal", observed, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", observed)
+    if _is_older(temporal.version, OLDEST_TEMPORAL):
+        yield _error("temporal", observed, _upgrade_advice(OLDEST_TEMPORAL))
+    else:
+        yield _ok("temporal", observed)
+
     for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks):
         yield check(temporal)
     if temporal.stranded is not None:
@@ -92,7 +106,8 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
 
 
 def _tls(temporal: TemporalFacts) -> Finding:
-    if temporal.tls or re.match(r"localhost:|127\.|\[::1\]", temporal.host):
+    is_local = temporal.host.startswith(("localhost:", "127.", "[::1]"))
+    if temporal.tls or is_local:
         return _ok("tls", "the connection to Temporal is encrypted or local")
     fix = "set TEMPORAL_TLS=true, or use a profile with TLS (docs/reference/settings.md)"
     return _warning("tls", f"the connection to {temporal.host} is not encrypted", fix)
@@ -120,7 +135,9 @@ def _workers(temporal: TemporalFacts) -> Finding:
     if not temporal.unserved_queues:
         return _ok("workers", "every task queue has one")
     observed = f"none serves {', '.join(temporal.unserved_queues)}"
-    if all(queue.startswith(queue_of_swarms(temporal.task_queue)) for queue in temporal.unserved_queues):
+    swarm_prefix = queue_of_swarms(temporal.task_queue)
+    if all(queue.startswith(swarm_prefix) for queue in temporal.unserved_queues):
+        # Chats still work, and an installation that runs no batches needs no worker for them.
         return _warning("workers", f"{observed}, so batches wait", "start 'countermand worker --queues swarms'")
     return _error("workers", observed, "start 'countermand worker' with the same settings")
 
@@ -136,7 +153,8 @@ def _clock(temporal: TemporalFacts) -> Finding:
     seconds = temporal.clock_ahead.total_seconds()
     if abs(temporal.clock_ahead) <= MAX_CLOCK_DIFFERENCE:
         return _ok("clock", "it agrees with Temporal's")
-    observed = f"this machine's is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} Temporal's"
+    direction = "ahead of" if seconds > 0 else "behind"
+    observed = f"this machine's is {abs(seconds):.0f} s {direction} Temporal's"
     return _error("clock", f"{observed}, so the janitor may miss lost sagas", "synchronize all machines with NTP")
 
 
@@ -148,6 +166,7 @@ def _stuck(temporal: TemporalFacts) -> Finding:
 
 
 def _stranded(steps: Sequence[str]) -> Finding:
+    """Report the recorded steps that this release could not undo, for example because their tool was removed."""
     if not steps:
         return _ok("release", "this code can undo the open and the newest sagas")
     observed = f"this code can't undo {counted(len(steps), 'step')}, such as {steps[0]}"
@@ -155,6 +174,7 @@ def _stranded(steps: Sequence[str]) -> Finding:
 
 
 def _rollbacks(temporal: TemporalFacts) -> Finding:
+    """Report the most serious state that any unfinished rollback is in."""
     backlog = temporal.backlog
     if backlog.needs_attention:
         observed = f"steps are in doubt or could not be undone in {counted(backlog.needs_attention, 'saga')}"
@@ -168,6 +188,7 @@ def _rollbacks(temporal: TemporalFacts) -> Finding:
 
 
 def _builds(facts: Facts) -> Iterator[Finding]:
+    """Report each build whose sagas wait for a worker. Without worker versioning, there is no finding."""
     builds = facts.temporal.builds if isinstance(facts.temporal, TemporalFacts) else None
     if builds is None:
         return
@@ -182,14 +203,15 @@ def _builds(facts: Facts) -> Iterator[Finding]:
 
 
 def _redis(facts: Facts) -> Iterator[Finding]:
+    """Check the cache. An unreachable Redis is only a warning, because losing it changes nothing but latency."""
     redis = facts.redis
     if isinstance(redis, str):
         observed = f"{redis}, so every turn queries its session's workflow"
         yield _warning("redis", observed, "start it, or set COUNTERMAND_REDIS_URL")
         return
     observed = f"server {redis.version} at {redis.url}"
-    if _older(redis.version, OLDEST_REDIS):
-        yield _error("redis", observed, _upgrade(OLDEST_REDIS))
+    if _is_older(redis.version, OLDEST_REDIS):
+        yield _error("redis", observed, _upgrade_advice(OLDEST_REDIS))
     elif redis.memory_limit and redis.policy == "noeviction":
         fix = "set its maxmemory-policy to allkeys-lru: the cache can always be rebuilt"
         yield _warning("redis", f"{observed} rejects writes when its memory is full", fix)
@@ -198,11 +220,13 @@ def _redis(facts: Facts) -> Iterator[Finding]:
 
 
 def _providers(facts: Facts) -> Iterator[Finding]:
-    if facts.simulator_problem:
-        yield _error(
-            "providers", facts.simulator_problem, "start 'countermand world serve', or set its COUNTERMAND_WORLD_URL"
-        )
-    elif facts.simulator_problem is not None:
+    """Check the simulated providers, if the loaded tools have any."""
+    problem = facts.simulator_problem
+    if problem is None:
+        return
+    if problem:
+        yield _error("providers", problem, "start 'countermand world serve', or set its COUNTERMAND_WORLD_URL")
+    else:
         yield _ok("providers", "the simulated providers respond")
 
 
@@ -214,12 +238,16 @@ def _keys(facts: Facts) -> Iterator[Finding]:
 
 
 def _encryption(facts: Facts) -> Iterator[Finding]:
-    used = facts.temporal.janitor_key if isinstance(facts.temporal, TemporalFacts) else ""
-    if used and used not in facts.payload_keys:
-        observed = f"the janitor's schedule is encrypted with key {used}, which is not set here"
+    """Check that this machine has the same payload key as the installation.
+
+    The janitor's schedule serves as the sample: every installation has one, and its argument is an encrypted payload.
+    """
+    janitor_key = facts.temporal.janitor_key if isinstance(facts.temporal, TemporalFacts) else ""
+    if janitor_key and janitor_key not in facts.payload_keys:
+        observed = f"the janitor's schedule is encrypted with key {janitor_key}, which is not set here"
         yield _error("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
-    elif used and used != facts.payload_keys[0]:
-        observed = f"the janitor's schedule is encrypted with the old key {used}"
+    elif janitor_key and janitor_key != facts.payload_keys[0]:
+        observed = f"the janitor's schedule is encrypted with the old key {janitor_key}"
         yield _warning("encryption", observed, "run 'countermand admin rekey' before you remove that key")
     elif facts.payload_keys:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
@@ -236,15 +264,21 @@ def _old_keys(facts: Facts) -> Iterator[Finding]:
     if isinstance(temporal, str) or temporal.key_use is None or not facts.payload_keys:
         return
     use = temporal.key_use
-    current, *older = facts.payload_keys
-    if missing := sorted(use.values.keys() - {NO_KEY, *facts.payload_keys}):
-        unreadable = counted(use.values[missing[0]], "stored value")
-        observed = f"the key {missing[0]}, which is not set here, has encrypted {unreadable}"
+
+    missing_keys = use.values.keys() - {NO_KEY, *facts.payload_keys}
+    if missing_keys:
+        missing = min(missing_keys)
+        unreadable = counted(use.values[missing], "stored value")
+        observed = f"the key {missing}, which is not set here, has encrypted {unreadable}"
         yield _error("old keys", observed, "add it to COUNTERMAND_PAYLOAD_KEY, and run 'countermand admin rekey'")
         return
+
+    current, *older = facts.payload_keys
     old_values = sum(values for key_id, values in use.values.items() if key_id != current)
-    if not (older or old_values):
+    if not older and not old_values:
         return
+
+    # If there is no older key, the old values are in plain text, and what must be kept is the setting that allows them.
     old = ", ".join(older) or "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"
     if old_values or use.rotated is None:
         fix = f"once every process has {current} as its first key, run 'countermand admin rekey'"
@@ -260,9 +294,11 @@ def _old_keys(facts: Facts) -> Iterator[Finding]:
 
 
 def _audit(facts: Facts) -> Iterator[Finding]:
+    """Check that this machine could write the audit log, and that no worker's appends are failing."""
+    waiting = facts.temporal.backlog.audit_appends if isinstance(facts.temporal, TemporalFacts) else 0
     if facts.audit_problem:
         yield from_message("audit log", facts.audit_problem)
-    elif isinstance(facts.temporal, TemporalFacts) and (waiting := facts.temporal.backlog.audit_appends):
+    elif waiting:
         observed = f"the entries of {counted(waiting, 'saga')} could not be appended yet"
         yield _error("audit log", observed, "the worker's log and 'countermand saga recover --status' say why")
     else:
@@ -270,10 +306,13 @@ def _audit(facts: Facts) -> Iterator[Finding]:
 
 
 def _restore(facts: Facts) -> Iterator[Finding]:
+    """Report signs that the audit log, or Temporal, was restored from a backup without that being declared."""
     if facts.lost_heads:
         observed = f"the audit log lacks {counted(facts.lost_heads, 'head')} that it has published"
         yield _error("restore", observed, f"{DECLARE_RESTORE}; 'countermand audit verify' shows where it differs")
-    if isinstance(facts.temporal, TemporalFacts) and (behind := facts.temporal.behind_records):
+
+    behind = facts.temporal.behind_records if isinstance(facts.temporal, TemporalFacts) else ()
+    if behind:
         observed = f"open in Temporal, but closed in the record: {counted(len(behind), 'saga')}, such as {behind[0]}"
         yield _error("restore", observed, DECLARE_RESTORE)
 
@@ -302,11 +341,13 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
 )
 
 
-def _older(version: str, oldest: tuple[int, int]) -> bool:
+def _is_older(version: str, oldest: tuple[int, int]) -> bool:
     """Return True if ``version`` is older than ``oldest``. A version that is not numeric counts as new enough."""
     numbers = re.match(r"(\d+)\.(\d+)", version)
-    return numbers is not None and (int(numbers[1]), int(numbers[2])) < oldest
+    if numbers is None:
+        return False
+    return (int(numbers[1]), int(numbers[2])) < oldest
 
 
-def _upgrade(oldest: tuple[int, int]) -> str:
+def _upgrade_advice(oldest: tuple[int, int]) -> str:
     return f"upgrade it to {oldest[0]}.{oldest[1]} or newer"

@@ -1,4 +1,8 @@
-"""What is known about an installation. ``collect`` gathers it, and ``checks.py`` judges it."""
+"""Collects the facts about an installation, which ``checks.py`` then judges.
+
+The doctor is run when something is broken. So a server, a key or a database that can't be used does not end the
+collection: the problem becomes a fact, and the facts that depend on it are left empty.
+"""
 
 import os
 import shutil
@@ -49,13 +53,13 @@ from countermand.saga.recovery.stuck import Backlog, read_backlog, stranded_step
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
 
-_OTHERS = 0o077
+_GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
 
 _REDIS_TIMEOUT = 2
 
 _CHECKED_FOR_STRANDED = 100
-"""How many sagas are read. ``countermand upgrade check`` reads all."""
+"""How many recent sagas are checked for steps that can't be undone. ``countermand upgrade check`` reads all."""
 
 
 # Every environment variable that Countermand reads. docs/reference/settings.md is generated from it.
@@ -104,15 +108,22 @@ _NOT_SETTINGS = {
 
 
 def _variables() -> dict[str, Variable]:
+    """Describe the variable of each field of ``Settings``, followed by the variables that are not settings."""
     by_name: dict[str, Variable] = {}
     for name, field in Settings.model_fields.items():
-        default = field.default
-        text = "" if default in {None, PydanticUndefined} else str(default)
-        by_name[PREFIX + name.upper()] = Variable(default=text and f"`{text}`", purpose=field.description or "")
-    by_name[f"{PREFIX}STATE_FOLDER"] = Variable(
-        default="`$XDG_STATE_HOME/countermand`", purpose=by_name[f"{PREFIX}STATE_FOLDER"].purpose
-    )
-    return by_name | {PREFIX + name: variable for name, variable in _NOT_SETTINGS.items()}
+        if name == "state_folder":
+            # This default is computed on each machine.
+            default = "$XDG_STATE_HOME/countermand"
+        elif field.default in {None, PydanticUndefined}:
+            default = ""
+        else:
+            default = str(field.default)
+        as_code = f"`{default}`" if default else ""
+        by_name[PREFIX + name.upper()] = Variable(default=as_code, purpose=field.description or "")
+
+    for name, variable in _NOT_SETTINGS.items():
+        by_name[PREFIX + name] = variable
+    return by_name
 
 
 VARIABLES = _variables()
@@ -235,8 +246,8 @@ async def collect(settings: Settings, endpoints: Endpoints, release: Release) ->
         temporal=await _temporal(settings, endpoints, release),
         redis=await _redis(endpoints.redis_url),
         state_folder=str(settings.state_folder),
-        free_bytes=shutil.disk_usage(_existing(settings.state_folder)).free,
-        readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _OTHERS),
+        free_bytes=shutil.disk_usage(_nearest_existing(settings.state_folder)).free,
+        readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _GROUP_AND_OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
         audit_problem=_audit_problem(settings),
         simulator_problem=await _simulator_problem(settings, endpoints),
@@ -246,15 +257,19 @@ async def collect(settings: Settings, endpoints: Endpoints, release: Release) ->
 
 
 def _programs(settings: Settings) -> tuple[Program, ...]:
+    """Return the programs that last ran the embedded servers. Valkey is left out if the user has configured a Redis."""
     servers = ["temporal"] if "redis_url" in settings.configured_urls else ["temporal", "valkey"]
-    return tuple(program for server in servers if (program := last_used(settings.state_folder, server)))
+    programs = [last_used(settings.state_folder, server) for server in servers]
+    return tuple(program for program in programs if program)
 
 
 async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) -> TemporalFacts | str:
+    """Return the facts about Temporal, or the reason why it can't be used."""
     try:
         client = await connect(endpoints, settings=settings, tools=release.tools)
     except (TemporalUnreachable, EncryptionError) as error:
         return str(error)
+
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
     attributes = await client.operator_service.list_search_attributes(
         ListSearchAttributesRequest(namespace=client.namespace)
@@ -273,7 +288,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) 
         clock_ahead=await clock_ahead(client),
         unserved_queues=await _unserved_queues(client, endpoints.task_queue, release.graph),
         builds=await read_builds(client, release.application_queue or endpoints.task_queue),
-        # The search for stuck workflows needs the search attribute.
+        # The next four list sagas by their search attributes, which fails unless those are registered.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
         behind_records=await _behind_records(client) if registered else (),
@@ -291,6 +306,7 @@ async def _stranded(client: Client, release: Release) -> tuple[str, ...] | None:
 
 
 async def _key_use(client: Client, settings: Settings) -> KeyUse | None:
+    # Another check reports a database that can't be used.
     with suppress(AuditError):
         return await read_key_use(client, settings)
     return None
@@ -304,8 +320,9 @@ async def _behind_records(client: Client) -> tuple[str, ...]:
 
 
 def _lost_heads(settings: Settings) -> int:
+    """Count the tree heads that the audit log has published but no longer has. Returns 0 if either can't be read."""
     with suppress(AuditError, ValidationError):
-        # Before the log, which a writer appends to before it publishes.
+        # Read the heads first. A writer appends before it publishes, so a head read after the log could be missing.
         published = read_heads(settings.state_folder / HEADS_FILE)
         with read_log(log_location(settings)) as reader:
             return len(unexplained_heads(reader, published))
@@ -313,47 +330,63 @@ def _lost_heads(settings: Settings) -> int:
 
 
 async def _janitor_key(client: Client) -> str:
+    """Return the id of the key that encrypted the argument of the janitor's schedule; empty if there is none."""
     janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
-    action = janitor.schedule.action if janitor else None
-    arguments = action.args if isinstance(action, ScheduleActionStartWorkflow) else ()
-    return next((key_id_of(argument) for argument in arguments if isinstance(argument, Payload)), "")
+    if janitor is None or not isinstance(janitor.schedule.action, ScheduleActionStartWorkflow):
+        return ""
+    for argument in janitor.schedule.action.args:
+        if isinstance(argument, Payload):
+            return key_id_of(argument)
+    return ""
 
 
 async def _unserved_queues(client: Client, task_queue: str, graph: ServedGraph | None) -> tuple[str, ...]:
-    workflows, activities = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW, TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
-    swarms = queue_of_swarms(task_queue)
-    queues = {
-        task_queue: workflows,
-        swarms: workflows,
-        **{queue_of_provider(task_queue, provider): activities for provider in providers_of(tools_of(client).values())},
-    }
-    if graph is not None and graph.task_queue is not None:
-        queues |= {graph.task_queue: workflows, queue_of_runs(graph.task_queue, graph.name): activities}
-    if name := pack_of(client).graph_name:
-        queues |= {queue_of_runs(queue, name): activities for queue in (task_queue, swarms)}
+    """Return the task queues that should have a worker, and that no worker has polled lately."""
     unserved: list[str] = []
-    for name, kind in queues.items():
+    for name, kind in _expected_queues(client, task_queue, graph).items():
         request = DescribeTaskQueueRequest(
             namespace=client.namespace, task_queue=TaskQueue(name=name), task_queue_type=kind
         )
-        if not (await client.workflow_service.describe_task_queue(request)).pollers:
+        description = await client.workflow_service.describe_task_queue(request)
+        if not description.pollers:
             unserved.append(name)
     return tuple(unserved)
 
 
+def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None) -> dict[str, TaskQueueType.ValueType]:
+    """Return the queues that workers should serve (see ``runtime/worker.py``), each with the kind of its tasks."""
+    workflows = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW
+    activities = TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
+    swarms = queue_of_swarms(task_queue)
+
+    queues = {task_queue: workflows, swarms: workflows}
+    for provider in providers_of(tools_of(client).values()):
+        queues[queue_of_provider(task_queue, provider)] = activities
+    if graph is not None and graph.task_queue is not None:
+        queues[graph.task_queue] = workflows
+        queues[queue_of_runs(graph.task_queue, graph.name)] = activities
+    if pack_graph := pack_of(client).graph_name:
+        queues[queue_of_runs(task_queue, pack_graph)] = activities
+        queues[queue_of_runs(swarms, pack_graph)] = activities
+    return queues
+
+
 async def _redis(url: str) -> RedisFacts | str:
+    """Return the facts about Redis, or the reason why it can't be used."""
     shown = without_password(url)
     client = make_client(url, socket_timeout=_REDIS_TIMEOUT)
     try:
         info = await client.redis.info()
     except NoPermissionError:
-        # The cache needs no permission for it.
+        # Redis responds, but this user may not run INFO. The cache works without that command.
         return RedisFacts(url=shown, version="of unknown version", memory_limit=0, policy="")
     except (RedisError, OSError) as error:
         return f"{shown} can't be used ({type(error).__name__}: {error})"
     finally:
         await client.close()
+
     if isinstance(client.redis, RedisCluster):
+        # A cluster replies for each node.
         info = next(iter(info.values()))
     return RedisFacts(
         url=shown, version=info["redis_version"], memory_limit=info["maxmemory"], policy=info["maxmemory_policy"]
@@ -361,6 +394,7 @@ async def _redis(url: str) -> RedisFacts | str:
 
 
 async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
+    """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
     pack = load_tools(settings.tools)
     simulator = pack.simulator_for(pack.keys(), endpoints.world_url) if pack.graph else None
     if simulator is None or settings.graph or not endpoints.world_url:
@@ -369,6 +403,7 @@ async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | 
         async with aclosing(simulator):
             await simulator.read()
     except CountermandError as error:
+        # The message has the form "problem: fix", and the check adds its own fix.
         return str(error).partition(": ")[0]
     return ""
 
@@ -376,7 +411,7 @@ async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | 
 def _key_files(settings: Settings) -> list[Path]:
     """The existing files with private keys."""
     files = [settings.state_folder / name for name in (KEY_FILE, AUDIT_KEY_FILE, "access.key")]
-    # If they are invalid, the connection to Temporal reports it.
+    # If Temporal's standard settings are invalid, the check of the connection reports that.
     with suppress(ValueError, RuntimeError, OSError):
         tls = ClientConfigProfile.load(settings.temporal_profile or None).tls
         if tls and isinstance(tls.client_private_key, Path):
@@ -385,16 +420,19 @@ def _key_files(settings: Settings) -> list[Path]:
 
 
 def _audit_problem(settings: Settings) -> str:
+    """Return why a worker on this machine could not write the audit log; empty if it could."""
+    databases = ((log_location(settings), LOG_SCHEMA), (salts_location(settings), SALT_SCHEMA))
     try:
         load_signer(settings.state_folder)
-        for place, schema in ((log_location(settings), LOG_SCHEMA), (salts_location(settings), SALT_SCHEMA)):
-            # A worker creates a missing file.
-            if isinstance(place, str):
-                open_database(place, schema, create=False).dispose()
+        for location, schema in databases:
+            # Only a database URL is tried. A path is a SQLite file, which a worker creates if it is missing.
+            if isinstance(location, str):
+                open_database(location, schema, create=False).dispose()
     except AuditError as error:
         return str(error)
     return ""
 
 
-def _existing(folder: Path) -> Path:
+def _nearest_existing(folder: Path) -> Path:
+    """Return the folder, or its nearest existing parent if it has not been created yet."""
     return next(path for path in (folder, *folder.parents) if path.exists())

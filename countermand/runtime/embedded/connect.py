@@ -1,4 +1,10 @@
-"""Finding the servers for a command: configured ones, running embedded ones, or new embedded ones."""
+"""Finds the servers for a command: the configured servers, or else the embedded servers, which it starts if needed.
+
+Say that you run ``countermand chat`` in one terminal and ``countermand saga list`` in another. The first command finds
+no supervisor at the state folder's socket, and starts one (``supervisor.py``). The second finds it there. Each command
+gets the servers' addresses as the reply, and keeps its connection open as a *lease*. The supervisor stops the servers
+some seconds after the last lease has closed, which also happens when a command is killed.
+"""
 
 import asyncio
 import os
@@ -23,6 +29,7 @@ _DEADLINE = 240.0
 """Seconds until a starting supervisor must have its servers, and until a stopping one must have ended."""
 
 _POLL = 0.03
+"""Seconds between two checks while a supervisor starts or stops."""
 
 _spawned: list[subprocess.Popen[bytes]] = []
 """The supervisors that this process started. They outlive it; without a reference, Python warns about them."""
@@ -64,13 +71,14 @@ async def use_servers(settings: Settings, *, notify: Callable[[str], None] | Non
             world_url=settings.world_url,
         )
         return
+
     lease = await find_servers(settings.state_folder)
     if lease is None:
         if notify:
             notify("Starting Temporal, Valkey and a worker …")
         lease = await _start(settings)
     try:
-        yield _usable(lease.reply, settings)
+        yield _endpoints_from(lease.reply, settings)
     finally:
         lease.writer.close()
 
@@ -102,12 +110,9 @@ async def find_servers(folder: Path) -> Lease | None:
     try:
         async with asyncio.timeout(_DEADLINE):
             while True:
-                # The supervisor is starting, stopping or was killed; the lock shows which.
-                with suppress(FileNotFoundError, ConnectionError):
-                    reader, writer = await asyncio.open_unix_connection(socket_path(folder))
-                    if line := await reader.readline():
-                        return Lease(SupervisorReply.model_validate_json(line), writer)
-                    writer.close()
+                if lease := await _request_lease(folder):
+                    return lease
+                # Without a reply, a supervisor may be starting or stopping. Only its lock shows that there is none.
                 if supervisor_pid(folder) is None:
                     return None
                 await asyncio.sleep(_POLL)
@@ -116,6 +121,16 @@ async def find_servers(folder: Path) -> Lease | None:
             f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not respond: see {folder / 'logs'}, "
             "then terminate it"
         ) from error
+
+
+async def _request_lease(folder: Path) -> Lease | None:
+    """Connect to the folder's supervisor and read its reply. Returns None if there is no socket, or no reply."""
+    with suppress(FileNotFoundError, ConnectionError):
+        reader, writer = await asyncio.open_unix_connection(socket_path(folder))
+        if line := await reader.readline():
+            return Lease(SupervisorReply.model_validate_json(line), writer)
+        writer.close()
+    return None
 
 
 async def wait_until_stopped(folder: Path) -> None:
@@ -133,14 +148,15 @@ async def wait_until_stopped(folder: Path) -> None:
 
 
 async def _start(settings: Settings) -> Lease:
+    """Start a supervisor, and return a lease on it, or on one that another command has started at the same time."""
     folder = settings.state_folder
     supervisor = await asyncio.to_thread(_spawn, settings)
     while (lease := await find_servers(folder)) is None:
-        code = supervisor.poll()
-        if code:
+        exit_code = supervisor.poll()
+        if exit_code:
             raise EmbeddedError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")
-        if code == 0:
-            # Another supervisor started first, and has ended in the meantime.
+        if exit_code == 0:
+            # Ours exited because another supervisor had the folder, and that one has now ended too.
             supervisor = await asyncio.to_thread(_spawn, settings)
         await asyncio.sleep(_POLL)
     return lease
@@ -162,7 +178,7 @@ def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
     return process
 
 
-def _usable(reply: SupervisorReply, settings: Settings) -> Endpoints:
+def _endpoints_from(reply: SupervisorReply, settings: Settings) -> Endpoints:
     """Return the reply's endpoints with configured URLs applied. Raises ``EmbeddedError`` on failure or a mismatch."""
     embedded = reply.endpoints
     if embedded is None:

@@ -18,8 +18,7 @@ from countermand.saga.model.types import Frozen
 _LONGEST_SOCKET = 100
 """A Unix socket's path is limited to 104 bytes on macOS and 108 on Linux, including the final zero byte."""
 
-
-_OTHERS = 0o077
+_GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
 
 
@@ -69,13 +68,13 @@ def make_folder(folder: Path) -> None:
     """
     try:
         make_private_folder(folder)
-        owner, mode = folder.stat().st_uid, folder.stat().st_mode
-        if owner != os.getuid():
+        status = folder.stat()
+        if status.st_uid != os.getuid():
             raise EmbeddedError(
                 f"the state folder {folder} belongs to another user: set COUNTERMAND_STATE_FOLDER to your own folder"
             )
-        if mode & _OTHERS:
-            folder.chmod(mode & 0o700)
+        if status.st_mode & _GROUP_AND_OTHERS:
+            folder.chmod(status.st_mode & 0o700)
         (folder / "logs").mkdir(exist_ok=True, mode=0o700)
     except OSError as error:
         raise EmbeddedError(
@@ -89,8 +88,10 @@ def make_folder(folder: Path) -> None:
 
 def write_private(path: Path, content: str) -> Path:
     """Write a file that only its owner can read; returns its path."""
+    # Permissions apply only to a file that is newly created, so an existing one must go first.
     path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:  # noqa: PTH123 - pathlib can't open a descriptor
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with open(descriptor, "w", encoding="utf-8") as file:  # noqa: PTH123 - pathlib can't open a descriptor
         file.write(content)
     return path
 
@@ -154,6 +155,7 @@ def supervisor_pid(folder: Path) -> int | None:
         lock = (folder / "supervisor.lock").open()
     except (FileNotFoundError, NotADirectoryError):
         return None
+    # The file remains when a supervisor is killed, but its lock does not. So test the lock, and not the file's content.
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

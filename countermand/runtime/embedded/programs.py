@@ -43,6 +43,15 @@ class Program(Frozen):
 
 @dataclass(frozen=True)
 class _Requirement:
+    """What program a server needs.
+
+    Attributes:
+        names: The names that the program may have, the preferred one first.
+        version_pattern: Finds the major and the minor version in the output of ``--version``.
+        oldest: The oldest acceptable version.
+        reason: Why that version is needed, as a part of the error message.
+    """
+
     names: tuple[str, ...]
     version_pattern: str
     oldest: tuple[int, int]
@@ -64,7 +73,8 @@ def find_temporal(state_folder: Path | None = None) -> Program:
         EmbeddedError: No program is new enough.
     """
     requirement = _TEMPORAL
-    if state_folder and (previous := last_used(state_folder, "temporal")):
+    previous = last_used(state_folder, "temporal") if state_folder else None
+    if previous:
         requirement = replace(requirement, oldest=previous.version, reason=f" to open the state in {state_folder}")
     return _choose(requirement, _SCRIPTS / "temporal")
 
@@ -80,6 +90,7 @@ def find_valkey() -> Program:
 
 def record_use(state_folder: Path, server: str, program: Program) -> None:
     """Record which program runs a server of a state folder."""
+    # Write and then rename, so that a reader never sees half a file.
     draft = state_folder / f"{server}-program.tmp"
     draft.write_text(program.model_dump_json(), "utf-8")
     draft.replace(draft.with_suffix(".json"))
@@ -92,23 +103,30 @@ def last_used(state_folder: Path, server: str) -> Program | None:
 
 
 def _choose(requirement: _Requirement, from_wheel: Path | None) -> Program:
+    """Return the first candidate that is new enough. The error for none lists each candidate with its version."""
     rejected: list[str] = []
     for path, origin in _candidates(requirement.names, from_wheel):
         version = _version(path, requirement.version_pattern)
         if version and version >= requirement.oldest:
             return Program(path=path, version=version, origin=origin)
         rejected.append(f"{path} has {_dotted(version)}" if version else f"{path} reports no version")
+
+    names = " or ".join(requirement.names)
+    found = ", ".join(rejected) or "none is installed"
     raise EmbeddedError(
-        f"{' or '.join(requirement.names)} with server version {_dotted(requirement.oldest)} or newer is required"
-        f"{requirement.reason} ({', '.join(rejected) or 'none is installed'}): "
-        f"put one on PATH, or run: {install_command('embedded')}"
+        f"{names} with server version {_dotted(requirement.oldest)} or newer is required{requirement.reason} "
+        f"({found}): put one on PATH, or run: {install_command('embedded')}"
     )
 
 
 def _candidates(names: tuple[str, ...], from_wheel: Path | None) -> Iterator[tuple[Path, Origin]]:
-    # An activated virtual environment puts the wheel's program on PATH.
-    in_venv = sys.prefix != sys.base_prefix
-    folders = [folder for folder in os.get_exec_path() if not (in_venv and Path(folder) == _SCRIPTS)]
+    """Yield the installed programs with these names, in the order of preference."""
+    folders = os.get_exec_path()
+    is_in_virtual_environment = sys.prefix != sys.base_prefix
+    if is_in_virtual_environment:
+        # Activating the environment puts the wheel's program on PATH, but the wheel must be the last choice.
+        folders = [folder for folder in folders if Path(folder) != _SCRIPTS]
+
     places: dict[Origin, str] = {"PATH": os.pathsep.join(folders), "conda-forge": str(_CONDA_FORGE)}
     for origin, place in places.items():
         for name in names:
@@ -128,6 +146,7 @@ def _valkey_from_wheel() -> Path | None:
 
 
 def _version(path: Path, pattern: str) -> tuple[int, int] | None:
+    """Ask a program for its version. Returns None if it can't be run, or prints no version."""
     try:
         output = subprocess.check_output(  # noqa: S603 - the user's own program
             [path, "--version"], stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, errors="replace", timeout=60

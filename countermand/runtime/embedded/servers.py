@@ -30,9 +30,10 @@ from countermand.settings import TEST_FOLDER, WORLD_TOKEN, Queues, Settings
 from countermand.telemetry.runtimes import silent_runtime
 
 START_DEADLINE = 180.0
-STOP_DEADLINE = 5.0
-"""Seconds until a server must be healthy, and until a server that does not stop is killed."""
+"""Seconds until a starting server must be healthy."""
 
+STOP_DEADLINE = 5.0
+"""Seconds until a server that does not stop is killed."""
 
 _WATCHDOG = str(Path(__file__).with_name("watchdog.py"))
 
@@ -73,6 +74,8 @@ class Server:
         healthy: Returns whether the server responds. An exception means that it does not yet.
         log: The file for its output.
         environment: Variables in addition to those of this process.
+        process: The process that was started last; None before the first start.
+        log_start: The offset in ``log`` at which that process's output begins.
     """
 
     name: str
@@ -112,8 +115,9 @@ class Server:
         deadline = asyncio.get_running_loop().time() + START_DEADLINE
         while asyncio.get_running_loop().time() < deadline:
             if self.process is None or self.process.returncode is not None:
-                last = self.output().strip().splitlines()[-1:] or ["no output"]
-                raise EmbeddedError(f"{self.name} exited on start: {last[0][:300]} (log: {self.log})")
+                lines = self.output().strip().splitlines()
+                last_line = lines[-1][:300] if lines else "no output"
+                raise EmbeddedError(f"{self.name} exited on start: {last_line} (log: {self.log})")
             with suppress(Exception):
                 if await self.healthy():
                     return
@@ -207,17 +211,26 @@ class Ports(Frozen):
     @contextmanager
     def reserved(self) -> Generator["Ports"]:
         """Choose free ports like ``with_free_ports``, and keep other programs from getting them meanwhile."""
+        self._check_distinct()
+        with ExitStack() as held:
+            chosen: dict[str, int] = {}
+            for name, port in self:
+                if port is not None:
+                    chosen[name] = held.enter_context(_bound(name, port))
+
+            if sys.platform != "linux":
+                # Elsewhere, a server can't listen on a port that another socket is bound to.
+                held.close()
+            yield Ports(**chosen)
+
+    def _check_distinct(self) -> None:
+        """Refuse a port that two servers request. Binding would not detect that, because of SO_REUSEADDR."""
         requested: set[int] = set()
         for name, port in self:
             if port in requested:
                 raise EmbeddedError(f"--{name}-port: port {port} is not available (requested twice): choose another")
-            requested |= {port} - {0, None}
-        with ExitStack() as held:
-            ports = Ports(**{name: held.enter_context(_bound(name, port)) for name, port in self if port is not None})
-            if sys.platform != "linux":
-                # Elsewhere, a server can't listen on a port that another socket is bound to.
-                held.close()
-            yield ports
+            if port:
+                requested.add(port)
 
 
 @contextmanager
@@ -242,14 +255,14 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
         ports: The ports.
         secret: The password of Valkey and of the simulated providers, if they have one.
     """
-    user = f":{secret}@" if secret else ""
+    credentials = f":{secret}@" if secret else ""
     embedded = Endpoints(
         temporal_host=f"127.0.0.1:{ports.temporal}",
         temporal_ui=f"http://127.0.0.1:{ports.ui}" if ports.ui else None,
         namespace=settings.namespace,
         task_queue=settings.task_queue,
-        redis_url=f"redis://{user}127.0.0.1:{ports.redis}/0",
-        world_url=f"http://{user}127.0.0.1:{ports.world}" if has_world() else "",
+        redis_url=f"redis://{credentials}127.0.0.1:{ports.redis}/0",
+        world_url=f"http://{credentials}127.0.0.1:{ports.world}" if has_world() else "",
         embedded=True,
     )
     return embedded.model_copy(update=settings.configured_urls)
@@ -259,20 +272,24 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
     """Return the ``Server`` for Temporal's dev server, which keeps its state in the folder's ``temporal.db``."""
     program = find_temporal(folder)
     record_use(folder, "temporal", program)
-    command = [
-        str(program.path), "server", "start-dev", "--ip", "127.0.0.1", "--log-level", "warn",
-        # The web UI accepts any host name, so any web page could cancel sagas through it.
-        "--port", str(ports.temporal), *(["--ui-port", str(ports.ui)] if ports.ui else ["--headless"]),
-        # The same holds for the HTTP API, which can't be switched off. No request has this host name.
-        "--dynamic-config-value", 'frontend.httpAllowedHosts=["no host"]',
-        *(["--ui-disable-news-fetch"] if program.version >= _UI_FETCHES_NEWS else []),
-        "--namespace", settings.namespace, *(f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES),
-        "--db-filename", str(folder / "temporal.db"),
-        "--sqlite-pragma", "journal_mode=wal", "--sqlite-pragma", "synchronous=normal",
-        *LOW_LATENCY,
-        # Otherwise it checks for new versions over the network.
-        "--dynamic-config-value", "frontend.enableServerVersionCheck=false",
-    ]  # fmt: skip
+
+    command = [str(program.path), "server", "start-dev", "--ip", "127.0.0.1", "--log-level", "warn"]
+    command += ["--port", str(ports.temporal)]
+    # The web UI runs only on request. It accepts any host name, so any web page could cancel sagas through it.
+    command += ["--ui-port", str(ports.ui)] if ports.ui else ["--headless"]
+    # The HTTP API has the same weakness, and can't be switched off. So allow only a host name that no request has.
+    command += ["--dynamic-config-value", 'frontend.httpAllowedHosts=["no host"]']
+    if program.version >= _UI_FETCHES_NEWS:
+        command += ["--ui-disable-news-fetch"]
+
+    command += ["--namespace", settings.namespace]
+    command += [f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES]
+    command += ["--db-filename", str(folder / "temporal.db")]
+    # By default every commit waits for the disk. With these, only a power cut can lose the last commits.
+    command += ["--sqlite-pragma", "journal_mode=wal", "--sqlite-pragma", "synchronous=normal"]
+    command += LOW_LATENCY
+    # Otherwise the server checks for new versions over the network.
+    command += ["--dynamic-config-value", "frontend.enableServerVersionCheck=false"]
 
     async def healthy() -> bool:
         client = await Client.connect(
@@ -321,7 +338,7 @@ def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
     """Return the ``Server`` for Valkey. It has no persistence, since the cache can be rebuilt from Temporal."""
     program = find_valkey()
     record_use(folder, "valkey", program)
-    # In a file, because every user of the machine can read the arguments of processes.
+    # The password is passed in a file, because every user of the machine can read the arguments of processes.
     config = write_private(folder / "valkey.conf", f'requirepass "{secret}"\n')
     command = [str(program.path), str(config), "--bind", "127.0.0.1", "--port", str(ports.redis), "--save", ""]
 
@@ -358,12 +375,16 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
 
     name = "swarm-worker" if queues == "swarms" else "worker"
     priority = LOW_PRIORITY if queues == "swarms" else ()
-    # These servers outlive the command that has started them, and would keep an old version of its graph.
+    # --no-project: this worker outlives the command that has started it, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
+
+    overrides = endpoints.model_dump(exclude={"temporal_ui", "embedded"})
     # The worker must finish draining before ``Server.stop`` kills it.
-    drain = {"drain_seconds": min(settings.drain_seconds, STOP_DEADLINE - 2)}
-    passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}) | drain)
+    overrides["drain_seconds"] = min(settings.drain_seconds, STOP_DEADLINE - 2)
     if os.environ.get(TEST_FOLDER):
-        passed_on = passed_on.model_copy(update={"test_server": True})
-    server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)
+        # Under pytest, settings ignore the address of any server that is not marked as a test server.
+        overrides["test_server"] = True
+    environment = settings.model_copy(update=overrides).environment
+
+    server = Server(name, command, healthy, folder / "logs" / f"{name}.log", environment)
     return server

@@ -1,4 +1,9 @@
-"""The supervisor: the process that runs all servers of a state folder."""
+"""The supervisor: the process that runs all servers of a state folder, for all the commands that use them.
+
+It locks the folder, so that there is only one, and listens on a Unix socket. It then starts Temporal, Valkey and the
+workers, and restarts any that exits. A command that connects gets one line: the servers' addresses, or why they did not
+start. ``connect.py`` is the other side of this exchange.
+"""
 
 import asyncio
 import contextlib
@@ -32,10 +37,10 @@ STAY = b"stay\n"
 """The message by which a client keeps the servers running when no command uses them."""
 
 _MAX_RESTART_DELAY = 10.0
-"""Seconds. The delay before a restart doubles up to this limit ..."""
+"""The limit, in seconds, up to which the delay before a restart doubles."""
 
 _STABLE_AFTER = 30.0
-"""... and starts again at zero after a server has run for this many seconds."""
+"""Seconds for which a server must have run for its next restart to be immediate again."""
 
 log = logging.getLogger(__name__)
 
@@ -75,8 +80,10 @@ class Supervisor:
         with lock_folder(self._folder) as lock:
             if lock is None:
                 return False
+
             path = socket_path(self._folder)
             make_socket_folder(path)
+            # A supervisor that was killed has left its socket behind.
             path.unlink(missing_ok=True)
             listener = await asyncio.start_unix_server(self._serve, path)
             try:
@@ -115,6 +122,8 @@ class Supervisor:
                 await asyncio.wait_for(self._reply_sent.wait(), IDLE_TIMEOUT)
 
     async def _run_servers(self, lock: int) -> None:
+        """Start the servers, reply to the clients, and keep the servers running until this task is cancelled."""
+        # The watchdog inherits the lock: if this process is killed, no new supervisor starts before the servers end.
         with watched_group(lock) as group:
             try:
                 with self._ports.reserved() as ports:
@@ -129,26 +138,35 @@ class Supervisor:
                     await server.stop()
 
     async def _start(self, group: int, ports: servers.Ports) -> Endpoints:
-        if not (self._folder / KEY_FILE).exists():
-            create_development_key(self._folder)
-        if load_cipher(self._folder) is None:
-            # Every user of the machine can reach Temporal.
-            write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
+        """Start all servers at once, and return their addresses when a chat could begin."""
+        self._create_missing_keys()
         secret = access_secret(self._folder)
         endpoints = servers.endpoints_of(self._settings, ports, secret)
+
         temporal = servers.temporal(self._settings, ports, self._folder)
-        others = [servers.worker(self._settings, endpoints, self._folder, "chats")]
-        if endpoints.world_url and "world_url" not in self._settings.configured_urls:
-            others.insert(0, servers.world(ports, self._folder, secret))
-        if "redis_url" not in self._settings.configured_urls:
-            others.insert(0, servers.valkey(ports, self._folder, secret))
-        # The start does not wait for the swarms' worker, so that a chat can begin earlier.
+        others: list[Server] = []
+        configured = self._settings.configured_urls
+        if "redis_url" not in configured:
+            others.append(servers.valkey(ports, self._folder, secret))
+        if endpoints.world_url and "world_url" not in configured:
+            others.append(servers.world(ports, self._folder, secret))
+        others.append(servers.worker(self._settings, endpoints, self._folder, "chats"))
         swarm_worker = servers.worker(self._settings, endpoints, self._folder, "swarms")
+
         for server in (temporal, *others, swarm_worker):
             await server.start(group)
             self._servers.append(server)
+        # Don't wait for the swarms' worker, so that a chat can begin earlier.
         await asyncio.gather(self._prepare_temporal(temporal, endpoints), *(server.wait_healthy() for server in others))
         return endpoints
+
+    def _create_missing_keys(self) -> None:
+        """Create the key that signs the audit log and the key that encrypts payloads, unless they exist."""
+        if not (self._folder / KEY_FILE).exists():
+            create_development_key(self._folder)
+        if load_cipher(self._folder) is None:
+            # Even on a laptop, payloads are encrypted: every user of the machine can reach Temporal.
+            write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
 
     async def _prepare_temporal(self, temporal: Server, endpoints: Endpoints) -> None:
         await temporal.wait_healthy()
@@ -180,6 +198,8 @@ class Supervisor:
             writer.write(reply.model_dump_json().encode() + b"\n")
             await writer.drain()
             self._reply_sent.set()
+
+            # This loop ends when the client closes its connection.
             while line := await reader.readline():
                 if line == STAY:
                     self._while_used = False
@@ -195,7 +215,9 @@ class Supervisor:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
             self._idle_timer = None
-        if self._while_used and not self._leases and self._reply.done():
+
+        has_started = self._reply.done()
+        if self._while_used and has_started and not self._leases:
             self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._stop)
 
     def _make_reply(self, *, endpoints: Endpoints | None = None, error: str = "") -> SupervisorReply:

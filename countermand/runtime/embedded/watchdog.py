@@ -15,6 +15,7 @@ GRACE = 2.0
 
 def main() -> None:
     """Wait until the pipe is closed, then end the group, including this process."""
+    # This process must survive the SIGTERM that it sends to its own group, in order to send SIGKILL.
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     sys.stdin.buffer.read()

@@ -1,0 +1,56 @@
+"""Every name of Temporal's SDK that Countermand uses although it is not part of the SDK's public API.
+
+Any release of the SDK may change these names. ``tests/unit/runtime/test_temporal_internals.py`` fails if the installed
+release has done so. Each definition below says why no public API serves.
+"""
+
+import dataclasses
+
+from temporalio.common import VersioningBehavior
+from temporalio.worker import Worker, WorkflowInstanceDetails
+
+METADATA_QUERY = "__temporal_workflow_metadata"
+"""A query that the SDK answers for every workflow.
+
+Fault injection sends it to wait until a saga has handled a cancellation. The saga may be a user's workflow, of which no
+query is known, and the SDK exports neither a constant nor a method for its built-in queries.
+"""
+
+_MAIN_IN_SANDBOX = "__temporal_main__"
+
+
+def name_in_sandbox(module: str) -> str:
+    """Return the name by which a module must be passed through the workflow sandbox.
+
+    The sandbox imports the main program under another name, so that the code below ``if __name__ == "__main__"`` does
+    not run again. Passing ``__main__`` through has no effect on that import, and the SDK does not export the name.
+    """
+    return _MAIN_IN_SANDBOX if module == "__main__" else module
+
+
+def mark_as_shut_down(worker: Worker) -> None:
+    """Let ``worker.shutdown()`` return, for a worker that a plugin has failed to start.
+
+    ``shutdown``, and so the end of ``async with worker``, waits for an event that only the SDK's own run loop sets. If
+    a plugin's ``run_worker`` raises before it calls that loop, the wait never ends. Starting the worker just to stop it
+    is no alternative: it could take tasks while its tools are not connected.
+    """
+    worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+# ``WorkflowInstanceDetails`` is public, but its field ``defn`` has the private class ``workflow._Definition``.
+
+
+def workflow_type_of(details: WorkflowInstanceDetails) -> str | None:
+    """Return the name under which the workflow was defined."""
+    return details.defn.name
+
+
+def with_versioning_behavior(details: WorkflowInstanceDetails, behavior: VersioningBehavior) -> WorkflowInstanceDetails:
+    """Return the details of a workflow as if it had been defined with a versioning behaviour.
+
+    The public way is ``workflow.defn(versioning_behavior=...)``, which holds for every worker. But Temporal rejects
+    each task with a behaviour from a worker without a build id, and the same workflows must run on such workers too.
+    """
+    definition = dataclasses.replace(details.defn, versioning_behavior=behavior)
+    return dataclasses.replace(details, defn=definition)
