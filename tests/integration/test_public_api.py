@@ -9,7 +9,7 @@ from typing import cast, get_args, get_origin
 
 import pytest
 
-from countermand.tools import SagaTool
+from countermand.tools import EffectOptions, SagaTool, ToolOptions
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
@@ -38,7 +38,7 @@ PUBLIC = {
         TemporalUnreachable ToolMissing Usage Used Verdict served_tools
     """,
     "countermand.tools": """
-        Declared Decorator Effect EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
+        Declared Decorator Effect EffectOptions EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
         Cell Outlook SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
     """,
     "countermand.operations": """
@@ -155,13 +155,19 @@ UNDESCRIBED = {"Money", "Tool"}
 """The docstring of ``Money`` goes into every prompt, so it stays short; most fields of a tool are its options."""
 
 
+def description_of(kind: type) -> str:
+    """A class's docstring. A ``TypedDict`` has the annotations of its base too, which that base describes."""
+    inherited = description_of(ToolOptions) if kind is EffectOptions else ""
+    return cleandoc(kind.__doc__ or "") + inherited
+
+
 def test_every_public_field_and_enum_member_is_described() -> None:
     missing = [
         f"{name}.{field}"
         for name, value in exported().items()
         if isinstance(value, type) and name not in OPAQUE | UNDESCRIBED
         for field in getattr(value, "__members__", value.__annotations__)
-        if not field.startswith("_") and f"\n    {field}: " not in cleandoc(value.__doc__ or "")
+        if not field.startswith("_") and f"\n    {field}: " not in description_of(value)
     ]
 
     assert missing == []

@@ -28,7 +28,7 @@ async def test_a_saga_can_be_revoked_as_soon_as_its_commit_is_answered(held: Cou
     report, folder = (await held.wrap(desk.agent("book:a")).ainvoke(GO)).report, held.settings.state_folder
     assert (report.state, entries_of(folder, report.id)) == (SagaState.COMMITTED, [])
 
-    found, revoked = await asyncio.gather(held.areport(report.id), held.arevoke(report.id, by="ada", reason="no"))
+    found, revoked = await asyncio.gather(held.areport(str(report.id)), held.arevoke(report.id, by="ada", reason="no"))
 
     assert (found.steps[0].key, revoked.state, desk.booked) == (report.steps[0].key, SagaState.COMPENSATED, [])
     await in_the_log(folder, report.id, SagaState.COMMITTED)
@@ -43,7 +43,7 @@ async def test_a_saga_that_is_terminated_after_that_answer_stays_committed(held:
         return bool(entries_of(held.settings.state_folder, report.id))
 
     await until(logged)
-    assert ((await held.areport(report.id)).state, desk.booked) == (SagaState.COMMITTED, ["a"])
+    assert ((await held.areport(str(report.id))).state, desk.booked) == (SagaState.COMMITTED, ["a"])
 
 
 async def test_an_application_that_exits_after_its_commit_has_logged_it(

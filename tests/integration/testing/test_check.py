@@ -4,6 +4,7 @@
 """``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
 
 import json
+import operator
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -428,7 +429,7 @@ def test_a_conversation_that_does_not_commit_is_an_error() -> None:
     agency = Agency()
 
     with pytest.raises(CountermandError, match=r"without a fault, the conversation must commit: .*book"):
-        check(agent_of(agency, [booking(agency, refusals=[lambda result: result is not None])]), "A trip")
+        check(agent_of(agency, [booking(agency, refusals=[operator.truth])]), "A trip")
 
 
 def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> None:

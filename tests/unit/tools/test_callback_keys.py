@@ -1,3 +1,4 @@
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """The names by which an undo, a probe and a read ask for idempotency keys."""
 
 # ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
