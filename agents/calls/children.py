@@ -35,28 +35,35 @@ found. Its first new ``@task`` is then *misnumbered*, and a later resume is stop
 import threading
 import zlib
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
 from langchain_core.messages import BaseMessage
 
+from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.langgraph_internals import Counters, running_runnable
 from countermand.agents.calls.positions import SERIES_LENGTH, Child, ChildKind, Request
-from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.task import Task
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import CountermandError
 
-_KINDS: tuple[ChildKind, ...] = ("task", "graph")
-
 _FIRST_AFTER_FAILURE = 1000
 """The series below this one are those of retries: a task's second attempt has series 1."""
 
-_NO_CHILD = Child("task", -1)
-"""Names a series that no failure has begun. Every child counts as its repeat."""
+_UNSEEN_TASK = Child("task", -1)
+"""Stands for a failed ``@task`` whose name and input we don't know. The next ``@task`` counts as its repeat."""
 
-_last_subgraph: "ContextVar[tuple[Children, int] | None]" = ContextVar("last_subgraph", default=None)
-"""The number that the running code has drawn last for a subgraph. That subgraph's tasks inherit it."""
+
+class _DrawnSubgraph(NamedTuple):
+    """The number of a subgraph, and the children of the task that runs it."""
+
+    among: "Children"
+    number: int
+
+
+_last_subgraph: ContextVar[_DrawnSubgraph | None] = ContextVar("last_subgraph", default=None)
+"""The subgraph that the running code has started last. That subgraph's tasks inherit the value."""
 
 
 class Start(NamedTuple):
@@ -66,12 +73,12 @@ class Start(NamedTuple):
     input: object
 
     def request(self) -> Request:
-        """Its short form. That takes time, so it is only computed after a failure."""
+        """The name with a digest of the input. Hashing takes time, so this is only computed after a failure."""
         return Request(self.name, fast_digest(self.input, default=_without_id)[-12:])
 
 
 def _without_id(value: object) -> object:
-    """LangGraph gives ids to the messages of an input, so that its repeat would differ."""
+    """Convert a value for a digest. LangGraph gives new ids to messages, which would make equal inputs differ."""
     return (value.type, value.text) if isinstance(value, BaseMessage) else str(value)
 
 
@@ -79,15 +86,47 @@ last_start: ContextVar[Start] = ContextVar("last_start")
 """The runnable that the running code has started last. A subgraph draws its number right after its start."""
 
 
+@dataclass
+class _Attempt:
+    """One attempt at the parent task, and what has happened to the children in it.
+
+    Attributes:
+        task: The parent's execution.
+        number: 0 for the first attempt in this process, 1 for its retry, and so on.
+        live: The children that the attempt has reached, and that have not failed.
+        paused: The children that have raised an interrupt.
+        failed: The children that have failed.
+        unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
+        may_be_skipped: In a retry, the subgraphs with LangGraph's own numbers whose first task has not started.
+    """
+
+    task: Task
+    number: int
+    live: set[Child] = field(default_factory=set[Child])
+    paused: set[Child] = field(default_factory=set[Child])
+    failed: set[Child] = field(default_factory=set[Child])
+    unrepeated: set[Child] = field(default_factory=set[Child])
+    may_be_skipped: set[Child] = field(default_factory=set[Child])
+
+    @property
+    def is_retry(self) -> bool:
+        return self.number > 0
+
+    @property
+    def failures_checksum(self) -> int:
+        """Identifies the failures so far, so that a resumed task can tell whether it has taken the same path."""
+        return zlib.crc32(repr(sorted(self.failed)).encode())
+
+
 class Children:
     """The children of one task, over all its attempts in this process. Any thread may use it.
 
-    It tells the memo which children the task reaches, and which it leaves behind.
+    It gives out their numbers, and tells the memo which children the task reaches and which it leaves behind.
 
     Args:
         task_id: LangGraph's id of the task.
-        transaction: The transaction of its run.
-        may_be_resumed: Whether its run continues an earlier one, so that its children may have stored results.
+        transaction: The transaction of the task's run.
+        may_be_resumed: Whether that run continues an earlier one, so that the children may have stored results.
     """
 
     def __init__(self, task_id: str, transaction: Transaction, *, may_be_resumed: bool) -> None:
@@ -95,47 +134,44 @@ class Children:
         self._task_id = task_id
         self._transaction = transaction
         self._memo = transaction.memo
-        self._attempts: list[Task] = []
-        # By kind: the next number, once LangGraph's counters are replaced; and the failures since the last number.
+        # A placeholder until ``begin_attempt``.
+        self._attempt = _Attempt(Task(), number=-1)
+        # The next number of each kind. It is empty until we have replaced LangGraph's counters.
         self._next: dict[ChildKind, int] = {}
-        self._failed: dict[ChildKind, set[Child]] = {kind: set() for kind in _KINDS}
-        # The children of the running attempt that have not failed, and those among them that have paused.
-        self._live: set[Child] = set()
-        self._paused: set[Child] = set()
-        # The children of all attempts, and those of the running one that have failed.
         self._starts: dict[Child, Start] = {}
-        self._failures: set[Child] = set()
-        # The ``@task``s that have started, and the children around which a runnable has failed.
-        self._started: dict[Child, Task] = {}
+        # The executions of the ``@task``s that have started.
+        self._executions: dict[Child, Task] = {}
+        # The children around which a runnable has failed.
         self._abandoned: set[Child] = set()
-        # The ``@task``s of series 0 that a retry has started, if its counters were found too late.
-        self._counted_on: set[int] | None = None
-        # The subgraphs of a retry that have LangGraph's own numbers, until their first task starts.
-        self._may_be_skipped: set[Child] = set()
+        # If a retry's counters were found too late: the numbers in series 0 that its ``@task``s have had since.
+        self._suspect_numbers: set[int] | None = None
         self._lock = threading.RLock()
 
-    def begin_attempt(self, attempt: Task) -> None:
+    def begin_attempt(self, task: Task) -> None:
         """Record that the task starts, is resumed, or is retried."""
         with self._lock:
-            self._attempts.append(attempt)
+            self._attempt = _Attempt(task, self._attempt.number + 1)
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt(kind)
-            for failed in self._failed.values():
-                failed.clear()
-            self._live.clear()
-            self._paused.clear()
-            self._failures.clear()
-            self._may_be_skipped.clear()
-            is_retry = len(self._attempts) > 1
-            # A retry runs all its children again. A resumed task continues those of series 0.
-            self._memo.leave_children(attempt.position, lambda child: is_retry or not self._may_continue(child))
-            for child in () if is_retry else self._memo.holding_children(attempt.position):
-                # No callback will show that the stored result of a ``@task`` is used.
+
+            if self._attempt.is_retry:
+                # A retry runs all its children again.
+                self._memo.leave_children(task.position, lambda _: True)
+                return
+
+            # A resumed task continues the children of series 0, and reaches the others only if it fails as before.
+            self._memo.leave_children(task.position, lambda child: not self._may_continue(child))
+            for child in self._memo.holding_children(task.position):
+                # No callback will show that the stored result of a ``@task`` is used, so we assume that it is.
                 if child.kind == "task" and self._may_continue(child):
                     self._reach(child)
 
     def number_with(self, counters: Counters) -> None:
-        """Replace LangGraph's counters, unless that is done. This is in time for any subgraph, but for no ``@task``."""
+        """Replace LangGraph's counters with ours, unless that is done.
+
+        A subgraph has a callback before it draws its number, so this is in time for any subgraph. A ``@task`` has none,
+        so LangGraph may have numbered some of those already.
+        """
         with self._lock:
             if self._next:
                 return
@@ -143,182 +179,265 @@ class Children:
                 "task": counters.replace("task", partial(self._draw, "task")),
                 "graph": counters.replace("graph", self._number_subgraph),
             }
-            counters.review_tasks(lambda number, name, given: self._number(Child("task", number), Start(name, given)))
-            drawn = self._next["task"]
-            if drawn > self._memo.misnumbered.get(self._task_id, drawn):
+            counters.review_tasks(self._number_task)
+
+            tasks_drawn = self._next["task"]
+            first_misnumbered = self._memo.misnumbered.get(self._task_id)
+            if first_misnumbered is not None and tasks_drawn > first_misnumbered:
+                # LangGraph has already given out a number under which another ``@task``'s result is stored.
                 self._stop_misnumbered()
-            if drawn and len(self._attempts) > 1:
-                # An earlier attempt may have used stored results, and this one has then counted on from those.
-                self._counted_on = set()
-                self._memo.move_to_parent(self._attempts[-1].position)
-                self._failed["task"].add(_NO_CHILD)
+
+            if tasks_drawn and self._attempt.is_retry:
+                # The failed attempt may have used stored results, and this one has then counted on from their numbers.
+                # It is too late for those, but the next ``@task`` can still begin a series.
+                self._suspect_numbers = set()
+                self._memo.move_to_parent(self._attempt.task.position)
+                self._attempt.unrepeated.add(_UNSEEN_TASK)
 
     def task_started(self, child: Child, task: Task, start: Start) -> None:
-        """Record that a ``@task`` starts. If that is its own retry, its parent has not seen it fail."""
+        """Record that a ``@task`` starts."""
         with self._lock:
             if child in self._abandoned:
+                # The runnable that has called it has failed before it could start.
                 task.has_failed = True
             if task.is_left_over:
                 return
-            self._started[child] = task
+
+            self._executions[child] = task
             self._starts[child] = start
-            self._live.add(child)
-            for failed in self._failed.values():
-                failed.discard(child)
-            if self._counted_on is None or child.series != 0:
-                return
-            self._counted_on.add(child.number)
-            self._memo.misnumbered[self._task_id] = min(self._counted_on)
-            if 0 in self._counted_on:
-                # No earlier attempt has taken a number after all.
-                del self._memo.misnumbered[self._task_id]
-                self._failed["task"].discard(_NO_CHILD)
+            self._attempt.live.add(child)
+            # If this is the ``@task``'s own retry, its parent has not seen it fail, and will not repeat it.
+            self._attempt.unrepeated.discard(child)
+
+            if self._suspect_numbers is not None and child.series == 0:
+                self._suspect_numbers.add(child.number)
+                self._note_misnumbered(min(self._suspect_numbers))
+
+    def _note_misnumbered(self, lowest: int) -> None:
+        """Note the lowest number of a retry's ``@task``s, which LangGraph has given out before we had its counters."""
+        if lowest > 0:
+            self._memo.misnumbered[self._task_id] = lowest
+            return
+        # The retry has counted from 0, so the failed attempt took no number after all.
+        self._memo.misnumbered.pop(self._task_id, None)
+        self._attempt.unrepeated.discard(_UNSEEN_TASK)
 
     @property
     def subgraphs(self) -> list[int]:
         """The numbers of the running attempt's subgraphs, except those that have failed."""
         with self._lock:
-            return [child.number for child in self._live if child.kind == "graph"]
+            return [child.number for child in self._attempt.live if child.kind == "graph"]
 
     def number_of_running_subgraph(self) -> int:
-        """Call it from a callback of a subgraph's task, if that task's id does not tell the subgraph's number."""
-        parent, number = _last_subgraph.get() or (None, 0)
-        return number if parent is self else 0
+        """The number of the subgraph in which the calling code runs. Call it from a callback of that subgraph's task.
+
+        A task's id normally has that number, but LangGraph leaves it out for an error handler that it resumes.
+        """
+        drawn = _last_subgraph.get()
+        if drawn is None or drawn.among is not self:
+            return 0
+        return drawn.number
 
     def parent_returned(self) -> None:
-        """Record that the task has returned. Its result has nothing of the children that it has not reached."""
+        """Record that the task has returned, and fail the transaction if its result may be wrong."""
         with self._lock:
-            unused = [Child(kind, number) for kind, number in self._next.items()]
-        for child in unused:
+            first_unreached = [Child(kind, number) for kind, number in self._next.items()]
+        # Before a pause, the task may have run more children than now. Its result has nothing of those.
+        for child in first_unreached:
             self._leave_from(child)
-        self._memo.task_finished(self._attempts[-1].position, self._live.copy())
-        if not unused and self._task_id in self._memo.misnumbered:
+        attempt = self._attempt
+        self._memo.task_finished(attempt.task.position, attempt.live.copy())
+
+        has_found_counters = bool(first_unreached)
+        if self._task_id in self._memo.misnumbered and not has_found_counters:
+            # The task has used only stored results, and we can't tell whether the misnumbered one was among them.
             self._stop_misnumbered()
-        if self._may_be_skipped & self._live:
+        if attempt.may_be_skipped & attempt.live:
             # In a retry, LangGraph resumes the last run of a subgraph with a memory, and drops the new input.
             self._stop("was retried, and its subgraph has run no node: run that subgraph in a node without a retry")
 
     def set_failed(self, child: Child) -> None:
         """Record that a child has failed, so that its repeat begins a new series."""
         with self._lock:
-            self._live.discard(child)
-            self._failed[child.kind].add(child)
-            self._failures.add(child)
+            self._attempt.live.discard(child)
+            self._attempt.failed.add(child)
+            self._attempt.unrepeated.add(child)
 
     def set_paused(self, child: Child) -> None:
-        """Record that a child has raised an interrupt. It has no result that another child could get."""
+        """Record that a child has raised an interrupt."""
         with self._lock:
-            self._paused.add(child)
-            if noted := self._memo.requests.get(key := self._key_of(child)):
+            self._attempt.paused.add(child)
+            key = self._key_of(child)
+            if noted := self._memo.requests.get(key):
+                # It has no result that another child could get, so its input may differ when the task is resumed.
                 self._memo.requests[key] = noted._replace(input="")
 
     def subgraph_started(self, number: int, *, has_memory: bool) -> None:
-        """Record the first task of a subgraph. One with ``checkpointer=True`` has its memory only under one number."""
+        """Record the first task of a subgraph, and fail the transaction if we have cut it off from its memory.
+
+        A subgraph with ``checkpointer=True`` keeps its memory under its number, so it finds none in a new series.
+        """
         subgraph = Child("graph", number)
-        self._may_be_skipped.discard(subgraph)
+        self._attempt.may_be_skipped.discard(subgraph)
         if has_memory and subgraph.series >= _FIRST_AFTER_FAILURE:
             self._stop(
                 "runs a subgraph with checkpointer=True after a failed one with the same name and input, so it would "
                 "start without its memory: run it in a node of its own"
             )
 
+    # Giving out numbers.
+
     def _first_of_attempt(self, kind: ChildKind) -> int:
-        """The first number of the running attempt. A retry that has no child to repeat keeps LangGraph's own."""
-        is_first_of_kind = self._next[kind] == 0 and all(child.kind != kind for child in self._starts)
-        return 0 if is_first_of_kind else (len(self._attempts) - 1) * SERIES_LENGTH
+        """The first number of the running attempt: the start of its own series.
+
+        If no earlier attempt has run a child of this kind, no stored result is in the way. The attempt then keeps
+        LangGraph's own numbers, and with them a subagent's memory.
+        """
+        has_run_such_child = self._next[kind] != 0 or any(child.kind == kind for child in self._starts)
+        if not has_run_such_child:
+            return 0
+        return self._attempt.number * SERIES_LENGTH
 
     def _draw(self, kind: ChildKind) -> int:
         """Give out the next number of the running series."""
         with self._lock:
-            self._next[kind] += 1
-            return self._next[kind] - 1
+            number = self._next[kind]
+            self._next[kind] = number + 1
+            return number
+
+    def _number_task(self, drawn: int, name: str, given: object) -> int:
+        """Decide the number of a ``@task`` that is being scheduled. LangGraph has already ``drawn`` one for it."""
+        return self._number(Child("task", drawn), Start(name, given))
 
     def _number_subgraph(self) -> int:
+        """Decide the number of the subgraph that has just started. LangGraph calls this in place of its counter."""
         return self._number(Child("graph", self._draw("graph")), last_start.get())
 
     def _number(self, drawn: Child, start: Start) -> int:
         """Decide the number of the child that the task is about to run: the one that was drawn, or a new one."""
-        kind = drawn.kind
         with self._lock:
-            if kind == "task" and drawn.number == self._memo.misnumbered.get(self._task_id):
-                self._failed[kind].add(_NO_CHILD)
-            for paused in self._repeated_by(start, {child for child in self._paused if child.kind == kind}):
-                # The code has caught the interrupt, as ``with_retry()`` does by default.
+            if drawn.kind == "task" and drawn.number == self._memo.misnumbered.get(self._task_id):
+                # Another ``@task``'s result is stored under this number.
+                self._attempt.unrepeated.add(_UNSEEN_TASK)
+            for paused in self._repeated_by(start, drawn.kind, self._attempt.paused):
+                # The code has caught the interrupt and tries the child again, as ``with_retry()`` does by default.
                 self._abandon_paused(paused)
-            needs_series = self._repeated_by(start, self._failed[kind]) or self._is_for_another(drawn, start)
+
+            repeats_failed_child = bool(self._repeated_by(start, drawn.kind, self._attempt.unrepeated))
+            needs_series = repeats_failed_child or self._is_for_another(drawn, start)
             child = self._begin_series(drawn) if needs_series else drawn
-            self._starts[child] = start
-            if self._failures:
-                self._memo.requests[self._key_of(child)] = start.request()._replace(after=self._failures_so_far)
-            if kind == "graph":
-                _last_subgraph.set((self, child.number))
-                if len(self._attempts) > 1 and child.series == 0 and not self._may_be_resumed:
-                    self._may_be_skipped.add(child)
-            self._attempts[-1].on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
-            self._reach(child)
+            self._child_starts(child, start)
             return child.number
 
-    def _repeated_by(self, start: Start, children: set[Child]) -> list[Child]:
-        """Those of some children that had the same name and input as a new one."""
-        request = start.request() if children else None
-        return [child for child in children if child not in self._starts or self._starts[child].request() == request]
+    def _child_starts(self, child: Child, start: Start) -> None:
+        """Record a child under its final number."""
+        attempt = self._attempt
+        self._starts[child] = start
+        if attempt.failed:
+            # It may be a fallback. A resumed task that does not fail must not give its result to another child.
+            self._memo.requests[self._key_of(child)] = start.request()._replace(after=attempt.failures_checksum)
+
+        if child.kind == "graph":
+            _last_subgraph.set(_DrawnSubgraph(self, child.number))
+            # In a resumed run, a subgraph may rightly run no node, because its result is stored.
+            if attempt.is_retry and child.series == 0 and not self._may_be_resumed:
+                attempt.may_be_skipped.add(child)
+
+        attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
+        self._reach(child)
+
+    def _repeated_by(self, start: Start, kind: ChildKind, earlier: set[Child]) -> list[Child]:
+        """The ``earlier`` children that a new one repeats: they had its kind, name and input, or we don't know."""
+        candidates = [child for child in earlier if child.kind == kind]
+        if not candidates:
+            return []
+        request = start.request()
+        return [child for child in candidates if child not in self._starts or self._starts[child].request() == request]
 
     def _is_for_another(self, drawn: Child, start: Start) -> bool:
-        """Whether a number was that of another child, after a failure that has not happened again.
+        """Whether the drawn number has the stored result of another child, such as a fallback that is no longer needed.
 
-        If only the input differs, it may also be the same child. Then the transaction fails.
+        That can happen if the task had other failures before its pause than it has now. If the names differ, the new
+        child is clearly another one. If only the inputs differ, we can't tell, and fail the transaction.
         """
         noted = self._memo.requests.get(self._key_of(drawn))
-        if noted is None or noted.after == self._failures_so_far:
+        if noted is None or noted.after == self._attempt.failures_checksum:
             return False
-        if noted.name == start.name and noted.input not in {"", start.request().input}:
+        if noted.name != start.name:
+            return True
+        if noted.input and noted.input != start.request().input:
             self._stop(
                 f"has run {start.name} with another input before it was resumed, after a failure that has not happened "
                 "again. LangGraph may take one for the other: move the code that failed into a node of its own"
             )
-        return noted.name != start.name
-
-    @property
-    def _failures_so_far(self) -> int:
-        return zlib.crc32(repr(sorted(self._failures)).encode())
-
-    def _key_of(self, child: Child) -> str:
-        return f"{self._task_id} {child.kind} {child.number}"
-
-    def _abandon_paused(self, child: Child) -> None:
-        self._paused.discard(child)
-        self._fail_from_outside(child)
-        self._memo.leave_children(self._attempts[-1].position, lambda other: other == child)
+        return False
 
     def _begin_series(self, unused: Child) -> Child:
-        """Go on in a new series, and return the child that takes the place of one in the old series."""
+        """Continue in a new series. Returns the child that replaces ``unused``, which was drawn in the old series.
+
+        The series is derived from the failures, so a resumed task that fails in the same way gets the same numbers.
+        """
         kind = unused.kind
+        failures = {child for child in self._attempt.unrepeated if child.kind == kind}
         # With the unused number in its name, a series also tells how many children had begun before the failure.
-        name = repr([unused, *sorted(self._failed[kind])])
-        first = (_FIRST_AFTER_FAILURE + zlib.crc32(name.encode())) * SERIES_LENGTH
+        name = repr([unused, *sorted(failures)])
+        series = _FIRST_AFTER_FAILURE + zlib.crc32(name.encode())
+        first = series * SERIES_LENGTH
+
+        # The children keep counting their places, only in the new series.
         self._next[kind] = first + self._next[kind] % SERIES_LENGTH
-        self._failed[kind].clear()
-        # Before a pause, the task may have gone on from here without this failure.
+        self._attempt.unrepeated -= failures
+        # Before a pause, the task may have continued from here without this failure.
         self._leave_from(unused)
         return Child(kind, first + unused.place)
 
-    def _leave_from(self, first: Child) -> None:
-        position = self._attempts[-1].position
-        self._memo.leave_children(position, lambda child: child.kind == first.kind and child.place >= first.place)
+    def _key_of(self, child: Child) -> str:
+        """A child's key in the memo's ``requests``."""
+        return f"{self._task_id} {child.kind} {child.number}"
+
+    # Telling the memo.
 
     def _may_continue(self, child: Child) -> bool:
-        """Whether a resumed task reaches a child, unless one of its earlier children fails."""
-        first_misnumbered = self._memo.misnumbered.get(self._task_id, SERIES_LENGTH)
-        return child.number < (first_misnumbered if child.kind == "task" else SERIES_LENGTH)
+        """Whether a resumed task reaches a child if nothing fails: one in series 0, before any misnumbered task."""
+        if child.kind == "task" and self._task_id in self._memo.misnumbered:
+            return child.number < self._memo.misnumbered[self._task_id]
+        return child.number < SERIES_LENGTH
+
+    def _reach(self, child: Child) -> None:
+        """Record that the task runs a child or uses its stored result, so that the child claims its earlier calls."""
+        task = self._attempt.task
+        self._attempt.live.add(child)
+        if task.is_left_over:
+            return
+        claimed_twice = self._memo.child_reached(task.position, child)
+        if claimed_twice:
+            self._transaction.fail(
+                CountermandError(
+                    f"two parts of the run count on one call of {claimed_twice.shown}: one has made it before a "
+                    "failure, and the other was taken for its retry. Give each of the two calls an argument of its own"
+                )
+            )
+
+    def _leave_from(self, first: Child) -> None:
+        """Release the calls of the children of one kind from the place of ``first`` on, in any series."""
+        position = self._attempt.task.position
+        self._memo.leave_children(position, lambda child: child.kind == first.kind and child.place >= first.place)
+
+    def _abandon_paused(self, child: Child) -> None:
+        """Treat a paused child as failed, and release its calls, because its parent runs it again without a pause."""
+        self._attempt.paused.discard(child)
+        self._fail_from_outside(child)
+        self._memo.leave_children(self._attempt.task.position, lambda other: other == child)
 
     def _fail_from_outside(self, child: Child) -> None:
         """Record that a runnable or a tool has failed after it has run a child. Its retry runs the child again."""
         with self._lock:
             self._abandoned.add(child)
-            if task := self._started.get(child):
-                task.has_failed = True
+            if execution := self._executions.get(child):
+                # A ``@task`` keeps running after its caller has failed. Its further calls are then refused.
+                execution.has_failed = True
         self.set_failed(child)
-        self._memo.child_failed(self._attempts[-1].position, child)
+        self._memo.child_failed(self._attempt.task.position, child)
 
     def _stop_misnumbered(self) -> None:
         self._stop(
@@ -327,16 +446,6 @@ class Children:
         )
 
     def _stop(self, what_node_did: str) -> None:
-        node = self._attempts[-1].position[-1].node
+        """Fail the transaction, with a message that begins with the name of the task's node."""
+        node = self._attempt.task.position[-1].node
         self._transaction.fail(CountermandError(f"{node} {what_node_did}"))
-
-    def _reach(self, child: Child) -> None:
-        attempt = self._attempts[-1]
-        self._live.add(child)
-        if not attempt.is_left_over and (shared := self._memo.child_reached(attempt.position, child)):
-            self._transaction.fail(
-                CountermandError(
-                    f"two parts of the run count on one call of {shared.shown}: one has made it before a failure, and "
-                    "the other was taken for its retry. Give each of the two calls an argument of its own"
-                )
-            )

@@ -1,12 +1,19 @@
-"""Which call is a repeat of which, and whether a run has accounted for all its calls.
+"""Decides which call is a repeat of which, and whether a run has accounted for all its calls.
 
-When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
-them. So are those of code that has failed. A call with the same tool and arguments claims a released one, and gets its
-result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
+LangGraph runs a node again after an error, an interrupt or a crash, and the node then makes its calls again. They must
+not have their effects twice. But two equal calls may also be meant as two. So the memo follows the run's tasks::
+
+    attempt 1    charge(5)      done
+                 error          the call is *released*: the graph no longer has its result
+    attempt 2    charge(5)      *claims* the released call, and gets its result
+                 charge(5)      finds no released call, and so is a second charge
+
+A call is released when its task starts again, when an earlier superstep does, or when the code around it fails. A
+released effect that is never claimed is *lost*. It would stay behind unnoticed, so its saga does not commit.
 
 A task that starts again releases what descends from its earlier attempt, and nothing of a sibling. But LangGraph may
-give a resumed task the stored result of a ``@task`` or a subgraph, whose calls are then not made again. So the memo
-also knows which stored results *hold* a call::
+give a resumed task the stored result of a *child*, that is a ``@task`` or a subgraph, whose calls are then not made
+again. So the memo also knows which stored results *hold* a call (``children.py`` explains the numbers)::
 
     attempt 1    subgraph 0: book(seat)            held by subgraph 0
     attempt 2                                      released
@@ -14,31 +21,33 @@ also knows which stored results *hold* a call::
                  interrupt()
     resumed                                        released
                  subgraph 0 returns its result     claimed by subgraph 0, without a call
+
+A graph is named by two values throughout: ``parent``, the position of the task that runs it, and ``graph``, its name.
 """
 
 import threading
-import uuid
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
-from math import inf
 from typing import NamedTuple, Self, cast
 
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel
 
 from countermand.agents.calls.entries import Entry, fingerprint_of, follows, without_alternative
+from countermand.agents.calls.failed_code import FailedCode
+from countermand.agents.calls.notes import NoteSender
 from countermand.agents.calls.positions import (
     CALLED,
-    DETACHED,
     Child,
     Position,
     Request,
     are_parallel,
     child_of,
     first_difference,
-    is_below,
+    is_from_step,
     is_handled,
+    is_replaced,
     is_within,
     without_numbers,
 )
@@ -47,6 +56,9 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import CONTINUES_KEPT, DECISION, RISK, UNDECLARED, Notes, Progress, Wish
 from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain import namesakes
+
+_RUNS = "runs"
+"""The key of the note about the transaction's graph runs."""
 
 _UNFINISHED = "unfinished"
 """The key of the note with the stopped agents and the waiting tasks."""
@@ -61,6 +73,13 @@ class _Returned(NamedTuple):
 
 
 class _Runs(BaseModel):
+    """The note about a transaction's graph runs. The properties of ``CallMemo`` describe the other fields.
+
+    Attributes:
+        shifts: The latest argument ``by`` of ``CallMemo.shift``, for each graph and superstep.
+        returned: The subgraphs that have reached their end while their parent task has not.
+    """
+
     paused: list[str] = []
     shifts: dict[str, int] = {}
     resumed_by: list[str] = []
@@ -72,9 +91,18 @@ class _Runs(BaseModel):
 
 
 class CallMemo:
-    """The calls that one transaction has made, so that a repeat of a call gets its result.
+    """The calls that one transaction has made, so that a repeat of a call gets its result. Any thread may use it.
 
-    The saga keeps a copy as notes, for the process that resumes it.
+    The saga keeps a copy as notes, for the process that resumes the run.
+
+    Attributes:
+        entries: The calls, in the order in which they were first made.
+        decision: How the agent, or a check, wants the saga to end.
+        continues_kept: Whether the run was stopped before, and an earlier saga has kept its calls.
+        unfinished: The agents that have stopped early, and the tasks that wait.
+        undeclared: The names of the tools that have run outside the saga.
+        risk: For a served run, why no other run could safely continue from its checkpoint.
+        running_graphs: The subgraphs that have started and not ended.
     """
 
     def __init__(self) -> None:
@@ -86,21 +114,15 @@ class CallMemo:
         self.risk = ""
         self.running_graphs: set[tuple[Position, str]] = set()
         self._runs = _Runs()
-        self._failed: set[tuple[Position, str]] = set()
-        self._failed_tasks: set[Position] = set()
-        # By subgraph: when each of its calls had last been made, at the time of its start.
-        self._made_before: dict[tuple[Position, str], dict[str, datetime]] = {}
-        self._failed_children: set[tuple[Position, Child]] = set()
-        self._sent: JsonObject = {}
-        self._sent_entries: dict[str, tuple[object, ...]] = {}
-        self._writer = uuid.uuid4().hex[:8]
-        self._requests = 0
-        self._unacknowledged: dict[str, tuple[int, JsonValue]] = {}
+        self._failed = FailedCode()
+        # For each running subgraph: the ``made`` of its calls at its start. A call that it repeats gets a newer one.
+        self._made_at_start: dict[tuple[Position, str], dict[str, datetime]] = {}
+        self._sender = NoteSender()
         self._lock = threading.RLock()
 
     @property
     def paused(self) -> list[str]:
-        """The graph runs that are paused and wait to be resumed."""
+        """The names of the graph runs that are paused and wait to be resumed."""
         return self._runs.paused
 
     @property
@@ -115,7 +137,7 @@ class CallMemo:
 
     @property
     def replays(self) -> bool:
-        """Whether its run repeats one whose saga has committed."""
+        """Whether the run starts from a checkpoint of a run whose saga has committed."""
         return self._runs.replays
 
     @property
@@ -125,14 +147,16 @@ class CallMemo:
 
     @property
     def requests(self) -> dict[str, Request]:
-        """What the children were asked that have followed a failure, by their parent and their number."""
+        """The name and input of each child that has run after a failure, by its parent and its number."""
         return self._runs.requests
 
     @property
     def is_empty(self) -> bool:
-        """Whether a run that resumes this one could do without it."""
+        """Whether the memo has nothing that a run would need which resumes this one."""
         knows_of_children = self.unfinished.waits_in_subgraph or self.misnumbered or self.requests
         return not (self.entries or self.unfinished.stops or knows_of_children)
+
+    # Reading and writing the saga's notes.
 
     def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
         """Restore the memo from the notes that a saga has kept.
@@ -143,40 +167,59 @@ class CallMemo:
             finishes: The saga's id, if it stopped after its pivot and this transaction completes its run.
         """
         notes = dict(progress.notes)
-        self._runs = _Runs.model_validate(notes.pop("runs", {}))
-        self.decision = Wish.model_validate(notes.pop(DECISION, {}))
-        self.continues_kept = bool(notes.pop(CONTINUES_KEPT, False)) and not committed_in
+        self._runs = _Runs.model_validate(notes.pop(_RUNS, {}))
+        decision = Wish.model_validate(notes.pop(DECISION, {}))
+        continues_kept = bool(notes.pop(CONTINUES_KEPT, False))
         unfinished = notes.pop(_UNFINISHED, {})
-        self.unfinished.load({} if committed_in else unfinished)
-        if unfinished and not (committed_in or finishes):
-            # The saga has this note, and must hear when nothing is unfinished any more.
-            self._sent[_UNFINISHED] = unfinished
-        notes.pop(RISK, None)
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
-        self.undeclared.update(() if committed_in else undeclared)
-        for note in notes.values():
-            self._load_entry(Entry.model_validate(note), progress, committed_in=committed_in, finishes=finishes)
-        if committed_in or finishes:
+        notes.pop(RISK, None)
+
+        if committed_in:
+            # A replay reuses the results of that saga, but is judged by what it does itself.
+            self._runs.replays = True
+            self.decision = Wish()
+            self.continues_kept = False
+            self.unfinished.load({})
+        else:
+            self.decision = decision
+            self.continues_kept = continues_kept
+            self.unfinished.load(unfinished)
+            self.undeclared.update(undeclared)
+
+        saga_has_ended = bool(committed_in or finishes)
+        if saga_has_ended:
             self._runs.paused = []
             self._runs.finishes = finishes
-        if committed_in:
-            self.decision = Wish()
-            self._runs.replays = True
+        elif unfinished:
+            # We continue the saga that has this note. It must get an empty note once nothing is unfinished any more.
+            self._sender.assume_sent(_UNFINISHED, unfinished)
+
+        # Each of the remaining notes is a call.
+        for note in notes.values():
+            self._load_entry(Entry.model_validate(note), progress, committed_in=committed_in, finishes=finishes)
 
     def _load_entry(self, entry: Entry, progress: Progress, *, committed_in: str, finishes: str) -> None:
+        """Add a call from the notes. The saga knows better than the note whether the call has had its effect."""
+        is_done_in_earlier_saga = bool(entry.committed_in) and entry.done
         if entry.identity in progress.done:
+            # The note was sent with the call's request, and so may not have its outcome.
             entry.expect_effect()
-        elif committed_in and not (entry.committed_in and entry.done):
-            # Whatever the note says: a call that was cancelled counts as done until its saga has ended.
+        elif committed_in and not is_done_in_earlier_saga:
+            # The saga has committed without this call. Its note may still say "done", as after a cancellation.
             return
+
         if entry.done and not entry.committed_in:
+            # If that saga has ended, a repeat has to get the result from there, and not from this transaction's saga.
             entry.committed_in = committed_in or finishes
         # A release may have renamed the tool, and a node that runs again must find the call under the new name.
         entry.tool = namesakes.current_name(entry.tool)
         self.entries.append(entry)
 
     def continue_kept(self, progress: Progress, saga_id: str) -> None:
-        """Restore the memo of a run that was stopped and kept. Unlike a replay, it has to account for those calls."""
+        """Restore the memo of a run that was stopped with its effects kept.
+
+        Unlike a replay, the new run has to account for those effects, and to finish what was unfinished.
+        """
         self.load(progress, committed_in=saga_id)
         self.unfinished.load(progress.notes.get(_UNFINISHED, {}))
         self.continues_kept = True
@@ -202,37 +245,42 @@ class CallMemo:
         The changes count as acknowledged if the block ends without an error. Otherwise the next request includes them.
         """
         with self._lock:
-            self._requests += 1
-            number = self._requests
-            self._unacknowledged |= {key: (number, note) for key, note in self._changes().items()}
-            changes = {key: note for key, (_, note) in self._unacknowledged.items()}
-        yield Notes(writer=self._writer, number=number, changes=changes)
+            changes = self._sender.take_changed(self._notes_on_runs()) | self._notes_on_changed_calls()
+            notes = self._sender.for_next_request(changes)
+        yield notes
         with self._lock:
-            self._unacknowledged = {key: sent for key, sent in self._unacknowledged.items() if sent[0] > number}
+            self._sender.acknowledge(notes.number)
 
-    def _changes(self) -> JsonObject:
-        notes: JsonObject = {"runs": self._runs.model_dump(mode="json")}
+    def _notes_on_runs(self) -> JsonObject:
+        """All notes but those of the calls. An empty note is left out, unless it has to replace an earlier one."""
+        notes: JsonObject = {_RUNS: self._runs.model_dump(mode="json")}
         if decision := self.decision.model_dump(exclude_defaults=True):
             notes[DECISION] = decision
         if self.continues_kept:
             notes[CONTINUES_KEPT] = True
-        if (unfinished := self.unfinished.dump()) or _UNFINISHED in self._sent:
+        unfinished = self.unfinished.dump()
+        if unfinished or self._sender.has_sent(_UNFINISHED):
             notes[_UNFINISHED] = unfinished
         if self.undeclared:
             notes[UNDECLARED] = [*sorted(self.undeclared)]
-        if self.risk or RISK in self._sent:
+        if self.risk or self._sender.has_sent(RISK):
             notes[RISK] = self.risk
-        changes = {key: note for key, note in notes.items() if self._sent.get(key) != note}
-        self._sent = notes
+        return notes
+
+    def _notes_on_changed_calls(self) -> JsonObject:
+        """The notes of the calls that have changed since the last request, by their identities."""
+        notes: JsonObject = {}
         for entry in self.entries:
+            # The notes have no failure marks, so a call of failed code is saved as released. A refusal stays a refusal.
+            is_released = self.counts_as_released(entry) and not entry.is_refused
             # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
-            is_released = self._is_loose(entry) and not entry.is_refused
-            state = (is_released, *vars(entry).values())
-            if self._sent_entries.get(entry.identity) != state:
-                self._sent_entries[entry.identity] = state
+            fields = (is_released, *vars(entry).values())
+            if self._sender.take_if_changed(entry.identity, fields):
                 note = entry.model_dump(mode="json", exclude_defaults=True)
-                changes[entry.identity] = note | {"released": is_released}
-        return changes
+                notes[entry.identity] = note | {"released": is_released}
+        return notes
+
+    # What happens to tasks and graphs.
 
     def task_started(self, position: Position) -> None:
         """Record that a task starts. If it has run before, release its own calls and those of later supersteps.
@@ -240,104 +288,67 @@ class CallMemo:
         Its ``@task``s and subgraphs may continue, so ``Children`` decides about their calls.
         """
         with self._lock:
-            self._failed_tasks.discard(position)
+            self._failed.tasks.discard(position)
             for entry in self.entries:
-                entry.release(lambda made_at: _is_replaced(made_at, by=position))
-                # The refusals of a node stand, since its handler need not try them again.
-                if is_handled(entry.position, by=position) and (entry.done or entry.running):
+                entry.release(lambda made_at: is_replaced(made_at, by=position))
+                # An error handler takes the place of its failed node, and may claim that node's effects. The node's
+                # refusals remain refusals, since the handler need not try them again.
+                may_have_effect = entry.done or entry.running
+                if may_have_effect and is_handled(entry.position, by=position):
                     entry.await_repeat()
 
     def task_failed(self, position: Position) -> None:
         """Count the calls of a task and of its subgraphs as released, until the task is run again."""
         with self._lock:
-            self._failed_tasks.add(position)
+            self._failed.tasks.add(position)
             for entry in self.entries:
+                # A failed task stores no result.
                 entry.drop_holders(lambda holder: holder == position)
 
     def task_finished(self, position: Position, live: Collection[Child]) -> None:
-        """Record that a task has returned. Its result has those of its ``live`` children, and of no others."""
+        """Record that a task has returned. Its result includes the results of its ``live`` children, and no others.
 
-        def is_dead(holder: Position) -> bool:
+        The task will not run again. So the stored results of its other children are never used, and hold no calls.
+        """
+
+        def is_never_used(holder: Position) -> bool:
             child = child_of(position, holder)
             if child is not None:
                 return child not in live
-            # Until an error handler has returned, a resumed run may go back to its node.
+            # If the task is an error handler, a resumed run could go back to its failed node until now.
             return is_handled(holder, by=position)
 
         with self._lock:
             for entry in self.entries:
-                entry.drop_holders(is_dead)
-            self._runs.returned = [each for each in self._runs.returned if each.parent != position]
-
-    def graph_returned(self, parent: Position, graph: str) -> None:
-        """Record that a subgraph has reached its end, while its parent continues."""
-        with self._lock:
-            before = self._made_before.pop((parent, graph), {})
-            calls = [
-                entry.identity for entry in self._within(parent, graph) if before.get(entry.identity) != entry.made
-            ]
-            if calls:
-                self._runs.returned.append(_Returned(parent, graph, tuple(calls)))
+                entry.drop_holders(is_never_used)
+            self._runs.returned = [returned for returned in self._runs.returned if returned.parent != position]
 
     def graph_started(self, parent: Position, graph: str, step: int) -> None:
-        """Record the first task of a subgraph. If that had returned, the results of its last run were not stored.
+        """Record that a subgraph starts at a superstep. If it had already returned once, release the calls of that run.
 
-        This is normal with ``durability="exit"``. The tasks alone would not show it if a release has renamed one.
+        A subgraph that has returned starts again only if its results were not stored, as with ``durability="exit"``.
+        ``task_started`` alone would miss those calls if a release has renamed their node meanwhile.
         """
+        is_run_again = partial(is_from_step, parent=parent, graph=graph, step=step)
         with self._lock:
-            entries = self._within(parent, graph)
-            self._made_before[parent, graph] = {entry.identity: entry.made for entry in entries}
-            for returned in [each for each in self._runs.returned if (each.parent, each.graph) == (parent, graph)]:
-                self._runs.returned.remove(returned)
+            entries = self._calls_within(parent, graph)
+            self._made_at_start[parent, graph] = {entry.identity: entry.made for entry in entries}
+
+            earlier_runs = [run for run in self._runs.returned if run.parent == parent and run.graph == graph]
+            for run in earlier_runs:
+                self._runs.returned.remove(run)
                 for entry in entries:
-                    if entry.identity in returned.calls:
-                        entry.release(partial(_is_from_step, parent=parent, graph=graph, step=step))
+                    if entry.identity in run.calls:
+                        entry.release(is_run_again)
 
-    def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
-        """Release the calls of the children that a task has left behind. Their stored results still hold them."""
+    def graph_returned(self, parent: Position, graph: str) -> None:
+        """Record that a subgraph has reached its end, and which calls it has made since ``graph_started``."""
         with self._lock:
-            for entry in self.entries:
-                child = child_of(parent, entry.position)
-                if child is not None and is_left(child):
-                    entry.await_repeat()
-        self.unfinished.leave_children(parent, is_left)
-
-    def holding_children(self, parent: Position) -> set[Child]:
-        """The children of a task whose stored results hold calls."""
-        with self._lock:
-            holders = (holder for entry in self.entries for holder in entry.held_by)
-            return {child for holder in holders if (child := child_of(parent, holder))}
-
-    def move_to_parent(self, parent: Position) -> None:
-        """Count the released calls of a task's children as its own, so that no new child is parallel to them."""
-        with self._lock:
-            for entry in self.entries:
-                if entry.released and child_of(parent, entry.position):
-                    entry.position = parent
-
-    def child_reached(self, parent: Position, child: Child) -> Entry | None:
-        """Give a child the calls that its stored result holds, since its parent is about to continue or use it.
-
-        Returns:
-            A call that another task has claimed meanwhile, if there is one. The graph takes that effect for two.
-        """
-        with self._lock:
-            shared = None
-            for entry in self.entries:
-                holders = [holder for holder in entry.held_by if child_of(parent, holder) == child]
-                if not holders:
-                    continue
-                if self._is_loose(entry):
-                    entry.claim(holders[-1])
-                elif child_of(parent, entry.position) != child:
-                    shared = entry
-            self._failed_children.discard((parent, child))
-            return shared
-
-    def child_failed(self, parent: Position, child: Child) -> None:
-        """Count a child's calls as released, because a runnable or a tool around it has failed."""
-        with self._lock:
-            self._failed_children.add((parent, child))
+            made_at_start = self._made_at_start.pop((parent, graph), {})
+            entries = self._calls_within(parent, graph)
+            made_since = tuple(entry.identity for entry in entries if entry.made != made_at_start.get(entry.identity))
+            if made_since:
+                self._runs.returned.append(_Returned(parent, graph, made_since))
 
     def graph_stopped(self, parent: Position, graph: str) -> None:
         """Record that a graph has returned early. Its stored result must not take its calls back from a retry."""
@@ -349,40 +360,107 @@ class CallMemo:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
         with self._lock:
             if failed:
-                self._failed.add((parent, graph))
+                self._failed.graphs.add((parent, graph))
             else:
-                self._failed.discard((parent, graph))
+                self._failed.graphs.discard((parent, graph))
 
     def stopped_by_error(self, graph: str, step: int) -> None:
-        """Clear the failure marks of the tasks through which an error propagated out of the run at ``step``.
+        """Record that an error has ended the run at ``step``, and clear the marks of the tasks that it passed through.
 
         A resumed run continues inside these tasks, so their calls must not count as released.
         """
         with self._lock:
-            failed = self._failed_tasks
-            last = (task for task in failed if task[0][:2] == (graph, step))
-            left = {task for task in last if all(task[:depth] in failed for depth in range(1, len(task)))}
-            self._failed_tasks -= left
-            self._failed = {(parent, name) for parent, name in self._failed if parent not in left}
-            self._failed_children = {(parent, child) for parent, child in self._failed_children if parent not in left}
+            self._failed.clear_path_of_error(graph, step)
+
+    def abandon_after(self, graph: str, step: int) -> None:
+        """Release the calls that ``graph`` made after superstep ``step``, since the run has none of their results."""
+        self.unfinished.dismiss_waiting(graph)
+        with self._lock:
+            for entry in self.entries:
+                entry.release(partial(is_from_step, parent=(), graph=graph, step=step + 1))
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
         """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
 
-        This keeps positions valid when ``update_state`` or a fork renumbers the supersteps after a checkpoint.
+        ``update_state`` and a fork each take up a superstep. Say a node has charged in superstep 3 and paused, and the
+        state is then updated. The node runs again in superstep 4, so its charge has to move there too.
         """
         with self._lock:
-            before = self._runs.shifts.get(f"{graph}:{after}", 0)
-            self._runs.shifts[f"{graph}:{after}"] = by
+            point = f"{graph}:{after}"
+            distance = by - self._runs.shifts.get(point, 0)
+            self._runs.shifts[point] = by
 
             def moved(position: Position) -> Position:
-                if not is_within(position, (), graph) or position[0].step <= after:
+                if not is_from_step(position, parent=(), graph=graph, step=after + 1):
                     return position
-                return (position[0]._replace(step=position[0].step + by - before), *position[1:])
+                outermost = position[0]
+                return (outermost._replace(step=outermost.step + distance), *position[1:])
 
             for entry in self.entries:
                 entry.position = moved(entry.position)
-                entry.held_by = tuple(map(moved, entry.held_by))
+                entry.held_by = tuple(moved(holder) for holder in entry.held_by)
+
+    # What happens to a task's children, as ``Children`` reports it.
+
+    def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
+        """Release the calls of the children that a task will not continue, so that their successors can claim them.
+
+        The stored results of those children still hold the calls, in case a resumed task comes back to them.
+        """
+        with self._lock:
+            for entry in self.entries:
+                child = child_of(parent, entry.position)
+                if child is not None and is_left(child):
+                    entry.await_repeat()
+        self.unfinished.leave_children(parent, is_left)
+
+    def holding_children(self, parent: Position) -> set[Child]:
+        """The children of a task whose stored results hold calls."""
+        children: set[Child] = set()
+        with self._lock:
+            for entry in self.entries:
+                for holder in entry.held_by:
+                    if child := child_of(parent, holder):
+                        children.add(child)
+        return children
+
+    def move_to_parent(self, parent: Position) -> None:
+        """Count the released calls of a task's children as the task's own.
+
+        Use this if a retry's ``@task``s have numbers in the same series as those of the failed attempt. The old calls
+        would otherwise look parallel to the new ones, although they came before.
+        """
+        with self._lock:
+            for entry in self.entries:
+                if entry.released and child_of(parent, entry.position):
+                    entry.position = parent
+
+    def child_reached(self, parent: Position, child: Child) -> Entry | None:
+        """Let a child claim the calls that its stored result holds, since its parent is about to use that result.
+
+        Returns:
+            One of those calls that another task has claimed meanwhile, if there is any. The graph would then count
+            two effects where there is one.
+        """
+        with self._lock:
+            claimed_twice = None
+            for entry in self.entries:
+                holders = [holder for holder in entry.held_by if child_of(parent, holder) == child]
+                if not holders:
+                    continue
+                if self.counts_as_released(entry):
+                    entry.claim(holders[-1])
+                elif child_of(parent, entry.position) != child:
+                    claimed_twice = entry
+            self._failed.children.discard((parent, child))
+            return claimed_twice
+
+    def child_failed(self, parent: Position, child: Child) -> None:
+        """Count a child's calls as released, because a runnable or a tool around it has failed."""
+        with self._lock:
+            self._failed.children.add((parent, child))
+
+    # Adding calls.
 
     def enter(
         self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
@@ -400,225 +478,208 @@ class CallMemo:
         """
         with self._lock:
             fingerprint = fingerprint_of(args)
-            same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
-            repeated = [
-                entry
-                for entry in same
-                if self._may_claim(entry, position) or (only_call and entry.position == position)
-            ]
-            if repeated:
-                entry = min(repeated, key=lambda entry: _distance(entry, position))
-                entry.repeat(position)
-                return entry
-            return self._add(position, tool, args, by_model=by_model)
-
-    def abandon_after(self, graph: str, step: int) -> None:
-        """Release the calls that ``graph`` made after superstep ``step``, since the run has none of their results."""
-        self.unfinished.dismiss_waiting(graph)
-        with self._lock:
+            candidates: list[Entry] = []
             for entry in self.entries:
-                entry.release(partial(_is_from_step, parent=(), graph=graph, step=step + 1))
+                if entry.tool != tool or entry.args != fingerprint:
+                    continue
+                is_retry_by_middleware = only_call and entry.position == position
+                if is_retry_by_middleware or self._may_claim(entry, position):
+                    candidates.append(entry)
+
+            if not candidates:
+                return self._add(position, tool, args, by_model=by_model)
+            entry = min(candidates, key=lambda candidate: _claim_order(candidate, position))
+            entry.repeat(position)
+            return entry
+
+    def _may_claim(self, entry: Entry, position: Position) -> bool:
+        """Whether an equal call from the task at ``position`` counts as a repeat of an earlier call.
+
+        The earlier call has to be released. And no parallel branch may hold it, since that branch may still come back
+        for it: two branches that each book a seat want two seats.
+        """
+        for holder in entry.held_by:
+            apart = first_difference(position, holder)
+            if apart is None:
+                continue
+            own_level, _ = apart
+            # ``@task``s are exempt: nothing shows whether two of them run at once, or one in place of the other.
+            if own_level.graph != CALLED and are_parallel(position, holder):
+                return False
+        return self.counts_as_released(entry)
 
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
     ) -> None:
-        """Record a refusal for a model's call that never reached its tool, as when a middleware answers the call."""
+        """Record a refusal for a model's call, unless that call has reached its tool.
+
+        A middleware, such as a limit on calls, may answer in the tool's place. The run must not commit as if the model
+        had never asked for that effect.
+        """
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
-            if self._runs.replays or any(call_id in entry.call_ids for entry in made):
+            has_reached_tool = any(call_id in entry.call_ids for entry in made)
+            if has_reached_tool or self._runs.replays:
                 return
-            # A hand-written tool node passes on no ids.
+
+            # A hand-written tool node passes on no ids. So a call without one is taken for this call, preferably one
+            # with the same arguments.
             if without_id := [entry for entry in made if not entry.call_ids]:
-                min(without_id, key=lambda entry: entry.args != fingerprint_of(args)).add_id(call_id)
+                fingerprint = fingerprint_of(args)
+                equal = [entry for entry in without_id if entry.args == fingerprint]
+                (equal or without_id)[0].add_id(call_id)
                 return
-            # It may have asked for an approval before the run was paused. A retry must not claim that entry.
-            asked = (entry for entry in self.entries if entry.tool == tool and not entry.done)
-            entry = next((entry for entry in asked if call_id in entry.call_ids), None)
-            entry = entry or self._add(position, tool, args, by_model=True)
+
+            # The call has an entry if it asked for an approval before the run was paused. That entry gets the refusal,
+            # so that no retry claims it.
+            entry = self._find_without_effect(tool, call_id) or self._add(position, tool, args, by_model=True)
             entry.claim(position)
             entry.add_id(call_id)
             entry.refuse(refusal)
             entry.excused = excused
 
+    def _find_without_effect(self, tool: str, call_id: str) -> Entry | None:
+        for entry in self.entries:
+            if entry.tool == tool and call_id in entry.call_ids and not entry.done:
+                return entry
+        return None
+
     def add_left_over(self, position: Position, tool: str, args: JsonObject, refusal: str) -> None:
-        """Record the refusal of a call that failed code has left running. It counts if its result is used later."""
+        """Record the refusal of a call from a ``@task`` that still runs although the code which started it has failed.
+
+        The refusal is released, and so does not count. It counts again if a resumed run uses that ``@task``'s result.
+        """
         with self._lock:
             entry = self._add(position, tool, args, by_model=False)
             entry.refuse(refusal)
             entry.await_repeat()
 
+    def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
+        """Add the entry of a call that repeats no other, and note what it comes after."""
+        fingerprint = fingerprint_of(args)
+        entry = Entry(
+            identity=self._new_identity(position, tool, fingerprint),
+            position=position,
+            tool=tool,
+            args=fingerprint,
+            values={name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()},
+            made=datetime.now(UTC),
+            running=True,
+        )
+        entry.claim(position)
+
+        refused = [other for other in self.entries if other.is_refused and other.tool == tool]
+        refused_before = [other for other in refused if follows(entry, other, by_model=by_model)]
+        if first_try := _first_try_among(refused_before, fingerprint):
+            first_try.supersede()
+        entry.after = tuple(other.identity for other in refused_before if other is not first_try)
+
+        # A parallel task may still repeat its lost effects, so this call does not skip those.
+        skipped = [effect for effect in self.lost_effects() if not are_parallel(position, effect.position)]
+        entry.skips = tuple(effect.identity for effect in skipped)
+        self.entries.append(entry)
+        return entry
+
+    def _new_identity(self, position: Position, tool: str, fingerprint: str) -> str:
+        """Derive a call's identity. It is not random, so two processes that resume one checkpoint agree on it."""
+        identity = digest([repr(position), tool, fingerprint])[-24:]
+        # A task may make the same call twice on purpose.
+        while any(entry.identity == identity for entry in self.entries):
+            identity = digest(identity)[-24:]
+        return identity
+
+    # Questions about the calls.
+
+    def counts_as_released(self, entry: Entry) -> bool:
+        """Whether the graph lacks a call's result: the call is released, or belongs to code that has failed."""
+        return entry.released or self._failed.contains(entry.position)
+
     def call_in_superstep(self, position: Position, call_id: str | None) -> Entry | None:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
         parent = position[:-1]
         task = position[-1]
-        for entry in self._within(parent, task.graph, from_step=task.step):
+        for entry in self._calls_within(parent, task.graph):
             if call_id in entry.call_ids and entry.position[len(parent)].step == task.step:
                 return entry
         return None
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result."""
-        return any(entry.done and (entry.tool, entry.args) == (tool, fingerprint_of(args)) for entry in self.entries)
+        fingerprint = fingerprint_of(args)
+        return any(entry.done and entry.tool == tool and entry.args == fingerprint for entry in self.entries)
+
+    def effects(self) -> list[Entry]:
+        """The calls with an effect for which this run is responsible: a rollback would undo them, or report them.
+
+        The calls of an earlier saga count only if this run completes that saga's run, and not if it merely reuses them.
+        """
+        done = [entry for entry in self.entries if entry.done and not entry.superseded]
+        if self.continues_kept:
+            return done
+        return [entry for entry in done if not entry.committed_in or entry.committed_in == self.finishes]
 
     def effects_within(self, parent: Position, graph: str) -> list[Entry]:
         """The effects of the graph with this name that the task at ``parent`` runs."""
         return [entry for entry in self.effects() if is_within(entry.position, parent, graph)]
 
-    def effects(self) -> list[Entry]:
-        """The calls that a rollback would undo, or leave in effect."""
-        done = (entry for entry in self.entries if entry.done and not entry.superseded)
-        return [entry for entry in done if self.continues_kept or entry.committed_in in {"", self.finishes}]
+    def lost_effects(self) -> list[Entry]:
+        """The effects whose calls were released and not repeated, so that the graph has no record of them."""
+        with self._lock:
+            return [entry for entry in self.effects() if self.counts_as_released(entry)]
 
     def refused(self) -> list[Entry]:
-        """The calls that are still refused, and that no alternative has replaced."""
+        """The refusals that keep a strict saga from committing: neither excused, nor replaced by an alternative."""
         with self._lock:
             return [entry for entry in without_alternative(self.entries) if not entry.excused]
 
     def refusals(self) -> list[str]:
-        """Return the refusal messages of the calls that were refused and not tried again."""
+        """The messages of all calls that were refused and not tried again."""
         return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
 
     def is_midway(self) -> bool:
-        """Return True if a call is still running, or if a graph that has had an effect is still running.
+        """Whether a call is still running, or a subgraph that has had an effect is.
 
         Either can happen when a run leaves a background job behind.
         """
         if any(entry.running for entry in self.entries):
             return True
-        calls = [entry for graph in self.running_graphs.copy() for entry in self._within(*graph)]
-        return any(entry.done and not entry.superseded for entry in calls)
+        for parent, graph in self.running_graphs.copy():
+            if any(entry.done and not entry.superseded for entry in self._calls_within(parent, graph)):
+                return True
+        return False
 
     def objections(self) -> tuple[object, ...]:
-        """Return a snapshot of everything that could prevent a commit, for comparison with another snapshot."""
+        """A snapshot of everything that could prevent a commit.
+
+        A served run compares two snapshots, to see whether it has to save the memo before its next checkpoint.
+        """
         with self._lock:
             refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
-            return (
-                self.decision.model_copy(),
-                refused,
-                [each.identity for each in self.lost_effects()],
-                self.unfinished.stops,
-                self.unfinished.waiting,
-            )
+            lost = [entry.identity for entry in self.lost_effects()]
+            return self.decision.model_copy(), refused, lost, self.unfinished.stops, self.unfinished.waiting
 
-    def lost_effects(self) -> list[Entry]:
-        """Return the effects whose calls were released and not repeated, so that the graph has no record of them."""
-        with self._lock:
-            return [entry for entry in self.effects() if self._is_loose(entry)]
-
-    def skipped_for_good(self, entry: Entry) -> Entry | None:
-        """Find an earlier effect that a call may duplicate, if no rollback would undo the call.
-
-        Say a retried node sends an email before it has repeated its payment. If it then makes another payment, the run
-        has to be rolled back, but the email has passed the pivot.
-        """
-        if not entry.skips or not any(each.pivots for each in (entry, *self.effects())):
-            return None
-        return next((other for other in self.lost_effects() if other.identity in entry.skips), None)
-
-    def reworded_by(self, entry: Entry) -> Entry | None:
-        """Find a forgotten effect that a call may duplicate, since the same task has had it with the same tool.
-
-        A retried node that adds a timestamp makes the same payment with different arguments.
-        """
-        for other in self.lost_effects():
-            is_same_task = other.position[:1] == entry.position[:1]
-            if is_same_task and other.tool == entry.tool and other.identity in entry.skips:
-                return other
-        return None
-
-    def made_for_same_job(self, entry: Entry) -> Entry | None:
-        """Return an equal effect that the same task has had through another subagent with the same instructions.
-
-        The task may be trying the job again, or may want it done twice. Nothing tells these two apart.
-        """
-        if not entry.job:
-            return None
-        for other in self.effects():
-            is_equal = (other.tool, other.args, other.job) == (entry.tool, entry.args, entry.job)
-            if is_equal and not self._is_loose(other) and _are_in_other_children(entry.position, other.position):
-                return other
-        return None
-
-    def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
-        fingerprint = fingerprint_of(args)
-        # The same in two processes that resume the same checkpoint.
-        identity = digest([repr(position), tool, fingerprint])[-24:]
-        while any(entry.identity == identity for entry in self.entries):
-            identity = digest(identity)[-24:]
-        values = {name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()}
-        entry = Entry(
-            identity=identity,
-            position=position,
-            tool=tool,
-            args=fingerprint,
-            values=values,
-            made=datetime.now(UTC),
-            running=True,
-        )
-        entry.claim(position)
-        refused = (other for other in self.entries if other.is_refused and other.tool == tool)
-        tries = [other for other in refused if follows(entry, other, by_model=by_model)]
-        # It is the second try of one call at most: with the same arguments, or else with invalid ones.
-        if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
-            max(first_tries, key=lambda other: other.args).supersede()
-        entry.after = tuple(other.identity for other in tries if other.is_refused)
-        entry.skips = tuple(
-            other.identity for other in self.lost_effects() if not are_parallel(position, other.position)
-        )
-        self.entries.append(entry)
-        return entry
-
-    def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
-        depth = len(parent)
-        late = (each for each in self.entries if len(each.position) > depth and each.position[depth].step >= from_step)
-        return [entry for entry in late if is_within(entry.position, parent, graph)]
-
-    def _is_loose(self, entry: Entry) -> bool:
-        """Whether a call is released, or belongs to code that has failed."""
-        position = entry.position
-        return (
-            entry.released
-            or any(is_within(position, *graph) for graph in self._failed)
-            or any(is_below(position, task) for task in self._failed_tasks)
-            or any(child_of(parent, position) == child for parent, child in self._failed_children)
-        )
-
-    def _may_claim(self, entry: Entry, position: Position) -> bool:
-        """Whether the task at a position may take a call over. A parallel branch may still come back for its own."""
-        for holder in entry.held_by:
-            apart = first_difference(position, holder)
-            # Nothing shows whether two ``@task``s run at once, or one in place of the other.
-            if apart and apart[0].graph != CALLED and are_parallel(position, holder):
-                return False
-        return self._is_loose(entry)
+    def _calls_within(self, parent: Position, graph: str) -> list[Entry]:
+        return [entry for entry in self.entries if is_within(entry.position, parent, graph)]
 
 
-def _is_replaced(made_at: Position, *, by: Position) -> bool:
-    """Whether the start of the task at ``by`` shows that the graph has lost the result of the task at ``made_at``."""
-    parent = by[:-1]
-    task = by[-1]
-    if not is_within(made_at, parent, task.graph):
-        return False
-    level, *below = made_at[len(parent) :]
-    if level == task:
-        return not below or below[0].graph.startswith(DETACHED)
-    return level.step > task.step or level.handles(task)
+def _claim_order(entry: Entry, position: Position) -> tuple[bool, bool, bool]:
+    """The sort key of the equal calls that the task at ``position`` could claim. The task takes the lowest.
 
-
-def _is_from_step(made_at: Position, *, parent: Position, graph: str, step: int) -> bool:
-    """Whether a task belongs to this superstep of a graph, or to a later one."""
-    return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step
-
-
-def _distance(entry: Entry, position: Position) -> tuple[bool, ...]:
-    """Orders the calls that a task could claim: any before a refused one; its own first, also from another series."""
+    A refused call comes last, since claiming it would make a new effect while another one is lost. Next, the task
+    prefers its own call, and then the call that it made under other child numbers in an earlier attempt.
+    """
     was_refused = bool(entry.refusal) and not entry.done
-    return was_refused, entry.position != position, without_numbers(entry.position) != without_numbers(position)
+    is_at_other_position = entry.position != position
+    is_of_other_task = without_numbers(entry.position) != without_numbers(position)
+    return was_refused, is_at_other_position, is_of_other_task
 
 
-def _are_in_other_children(one: Position, other: Position) -> bool:
-    """Whether two tasks belong to different children of one task."""
-    apart = first_difference(one, other)
-    if apart is None or one[0] != other[0]:
-        return False
-    return apart[0].graph != apart[1].graph or apart[0].graph == CALLED
+def _first_try_among(refused: list[Entry], fingerprint: str) -> Entry | None:
+    """Find the refused call of which a new call is the second try. One new call makes up for one refusal at most.
+
+    That is a call with the same arguments, or else one with invalid arguments, which the model has now corrected.
+    """
+    equal = [entry for entry in refused if entry.args == fingerprint]
+    invalid = [entry for entry in refused if not entry.args]
+    candidates = equal or invalid
+    return candidates[0] if candidates else None

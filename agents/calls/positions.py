@@ -1,11 +1,11 @@
-"""Where in a run a task is.
+"""Says where in a run a task is, so that the memo recognizes the task when LangGraph runs it again.
 
 A position has one ``Level`` for each graph, from the outermost to the task's own. The node ``pay`` in superstep 1 of
 the first subgraph that the node ``checkout`` runs in superstep 3 is at::
 
     (Level("8f3a01c2", 3, "checkout[]"), Level("0", 1, "pay[]"))
 
-It does not depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
+A position depends neither on checkpoint ids, which a crash can lose, nor on the ids that a model gives to its calls.
 """
 
 from typing import Literal, NamedTuple
@@ -33,7 +33,7 @@ class Child(NamedTuple):
 
     @property
     def series(self) -> int:
-        """The series of its number; 0 unless its parent has repeated a child before it."""
+        """The series of the child's number; 0 unless its parent was retried, or has repeated a failed child."""
         return self.number // SERIES_LENGTH
 
     @property
@@ -43,7 +43,13 @@ class Child(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What a child is asked: its name, the digest of its input, and that of the failures ``after`` which it has run."""
+    """What a parent task has asked of a child.
+
+    Attributes:
+        name: The name of the ``@task`` or subgraph.
+        input: The digest of its input; empty if the child has paused, and so has no stored result.
+        after: A checksum of the parent's children that had failed by then.
+    """
 
     name: str
     input: str
@@ -59,22 +65,34 @@ class Level(NamedTuple):
 
     @property
     def node(self) -> str:
-        """The name of its node, or of its ``@task``."""
+        """The name of the task's node, or of the ``@task``."""
         return self.path.partition("[")[0]
 
     @property
     def child(self) -> Child | None:
-        """The child that it is or belongs to, for any level but the outermost; None if its graph has its own thread."""
+        """The ``@task`` that this level is, or the subgraph that it belongs to, as a child of the task one level up.
+
+        None for a graph with a thread of its own, which LangGraph does not number. Don't use it on the outermost level.
+        """
         if self.graph == CALLED:
             return Child("task", int(self.path.rpartition("[")[2].removesuffix("]")))
         return Child("graph", int(self.graph)) if self.graph.isdigit() else None
 
+    def shares_superstep(self, other: "Level") -> bool:
+        """Whether two tasks belong to the same superstep of the same graph."""
+        return self.graph == other.graph and self.step == other.step
+
     def handles(self, other: "Level") -> bool:
-        """Whether it is the error handler of another task. LangGraph names the task of a ``Send`` only by its index."""
-        if (self.graph, self.step) != (other.graph, other.step) or not self.path.startswith(HANDLER):
+        """Whether this task is the error handler of another one.
+
+        The handler of ``pay[]`` has the path ``!pay[]``. For a task that a ``Send`` has started, LangGraph tells the
+        handler only the index, so the handler of ``pay[2]`` has the path ``![2]``.
+        """
+        if not (self.path.startswith(HANDLER) and self.shares_superstep(other)):
             return False
         handled = self.path.removeprefix(HANDLER)
-        if handled.startswith("["):
+        is_only_index = handled.startswith("[")
+        if is_only_index:
             return other.path.endswith(handled) and other != self
         return other.path == handled
 
@@ -84,7 +102,8 @@ Position = tuple[Level, ...]
 
 def is_within(position: Position, parent: Position, graph: str) -> bool:
     """Whether a task is part of the graph with this name that the task at ``parent`` runs."""
-    return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
+    depth = len(parent)
+    return len(position) > depth and position[:depth] == parent and position[depth].graph == graph
 
 
 def is_below(position: Position, task: Position) -> bool:
@@ -95,7 +114,8 @@ def is_below(position: Position, task: Position) -> bool:
 def is_handled(made_at: Position, *, by: Position) -> bool:
     """Whether the task at ``by`` is the error handler of the task at ``made_at``, or of one around it."""
     parent = by[:-1]
-    return is_within(made_at, parent, by[-1].graph) and by[-1].handles(made_at[len(parent)])
+    handler = by[-1]
+    return is_within(made_at, parent, handler.graph) and handler.handles(made_at[len(parent)])
 
 
 def child_of(parent: Position, position: Position) -> Child | None:
@@ -106,21 +126,55 @@ def child_of(parent: Position, position: Position) -> Child | None:
 
 
 def without_numbers(position: Position) -> list[str]:
-    """What a task's position has in common with its positions in other series."""
+    """A position without its supersteps and the numbers of its children.
+
+    A retry gives new numbers to a task's children (see ``children``). This part of their positions stays the same.
+    """
     return [level.node if level.graph == CALLED else level.path for level in position]
 
 
 def first_difference(one: Position, other: Position) -> tuple[Level, Level] | None:
     """The outermost levels in which two positions differ; None if one task is the other, or runs within it."""
-    return next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
+    for own, theirs in zip(one, other, strict=False):
+        if own != theirs:
+            return own, theirs
+    return None
 
 
 def are_parallel(one: Position, other: Position) -> bool:
-    """Return True if two tasks, or their enclosing tasks, are different tasks of the same superstep."""
+    """Whether two tasks, or the tasks around them, may run at once: they are different tasks of one superstep."""
     apart = first_difference(one, other)
-    if apart is None or apart[0][:2] != apart[1][:2]:
+    if apart is None:
         return False
-    own, its = apart
-    if own.graph == CALLED and own.child and its.child:
-        return own.child.series == its.child.series
-    return not (own.handles(its) or its.handles(own))
+    own, theirs = apart
+    if not own.shares_superstep(theirs):
+        return False
+    if own.graph == CALLED and own.child and theirs.child:
+        # A ``@task`` of another series runs after a failure, in place of the earlier one.
+        return own.child.series == theirs.child.series
+    # An error handler runs after its node, although within the same superstep.
+    return not (own.handles(theirs) or theirs.handles(own))
+
+
+def is_replaced(made_at: Position, *, by: Position) -> bool:
+    """Whether the start of the task at ``by`` shows that the graph has lost the result of the task at ``made_at``."""
+    parent = by[:-1]
+    starting = by[-1]
+    if not is_within(made_at, parent, starting.graph):
+        return False
+
+    level = made_at[len(parent)]
+    if level != starting:
+        # The graph has gone back to an earlier superstep, or from an error handler to its node. Any other task is a
+        # sibling or came before, and keeps its result.
+        return level.step > starting.step or level.handles(starting)
+
+    # The same task runs again. Its children may continue from their stored results, except for a graph with a thread
+    # of its own, which starts over.
+    below = made_at[len(by) :]
+    return not below or below[0].graph.startswith(DETACHED)
+
+
+def is_from_step(made_at: Position, *, parent: Position, graph: str, step: int) -> bool:
+    """Whether a task belongs to this superstep of a graph, or to a later one."""
+    return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step

@@ -1,25 +1,31 @@
-"""``RemoteSaga``: the requests to one ``ApplicationSaga``, and its lease. Its coroutines run on the engine's loop."""
+"""``RemoteSaga``: sends a process's requests to one ``ApplicationSaga``, and holds that saga's lease.
+
+The saga rolls itself back if its client is silent for the time of a lease. The handle's life follows from that::
+
+    call()        the first request starts the workflow, and ``hold()`` begins to renew the lease
+    call()        further requests
+    end()         or ``pause()``: the renewals stop
+    afterwards    this process keeps the saga's tools for as long as an undo may still need them
+
+Temporal would let a request wait forever for a worker. So a request that takes long checks whether its saga still
+answers, and raises ``TemporalUnreachable`` if not. The coroutines run on the engine's loop.
+"""
 
 import asyncio
-import hashlib
-import json
 import logging
 import time
-import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import TypeVar
 
-from langchain_core.messages import AIMessage
-from pydantic import TypeAdapter
-from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
+from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
 from countermand.agents.calls.admission import Place
+from countermand.agents.calls.decisions import Decisions
 from countermand.agents.calls.engine import Engine, Handoff
-from countermand.agents.models.prices import usage_of
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import (
     CallRequest,
@@ -30,7 +36,6 @@ from countermand.saga.driven.messages import (
     OpenTransaction,
     Pause,
     Progress,
-    RefusedCall,
     Reply,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
@@ -47,127 +52,67 @@ from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled_or_watching
 
-_Unsent = tuple[Decision, JsonObject | None, str]
-"""A decision, the usage that its answer reports, and the ``provider:model`` by which that is priced."""
-
-_UNSENT = TypeAdapter(list[_Unsent])
-
 T = TypeVar("T")
 
-_CHECK_EVERY, _SILENT_CHECKS = 10.0, 2
-"""Seconds between checks that a saga still answers, and how many may fail. Temporal itself would wait forever."""
+_CHECK_EVERY = 10.0
+"""Seconds between checks that a saga still answers, while a request waits."""
+
+_SILENT_CHECKS = 2
+"""After how many failed checks in a row a request is given up."""
 
 _SUSPECT_AFTER = 2.0
 """Seconds after which an earlier saga that does not answer may be on a task queue that has no worker any more."""
 
-_APPROVAL_POLL = 0.5
+_POLL = 0.5
+"""Seconds between queries while we wait for a person's approval, or for another run."""
+
 _ASK_WITHIN = timedelta(seconds=5)
-
-
-def fast_digest(value: object, default: Callable[[object], object] = str) -> str:
-    """Hash whatever a model returns. For ordinary data this equals the audit log's ``digest``, but is much faster.
-
-    ``default`` converts the parts that are not JSON.
-    """
-    try:
-        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=True, default=default)
-    except (TypeError, ValueError, RecursionError) as error:
-        text = type(error).__name__
-    return "sha256:" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
-
-
-class Decisions:
-    """The model calls and refusals that a saga has not heard of. They go with the next request, to save a round trip.
-
-    Each request carries all that are not acknowledged yet, so that no parallel call reaches the saga before the model
-    call that chose it.
-
-    Attributes:
-        announce_step: Whether a model has asked for an effect.
-    """
-
-    def __init__(self, engine: Engine) -> None:
-        self.announce_step = False
-        self._engine = engine
-        self._unsent: dict[str, _Unsent] = {}
-        self._pricing = asyncio.Lock()
-
-    def add(self, decision: Decision, usage: JsonObject | None, model: str) -> None:
-        """Keep a decision, from any thread. Its usage is priced only if it is sent, by ``provider:model``."""
-        self._unsent[decision.id] = decision, usage, model
-
-    def add_refusal(self, tool: str, args: object, rule: str) -> None:
-        """Keep a call that this process has refused by a rule, from any thread."""
-        refusal = RefusedCall(id=uuid.uuid4().hex, tool=tool, args=fast_digest(args), rule=rule)
-        self._unsent[refusal.id] = refusal, None, ""
-
-    def dump(self) -> str:
-        """Serialize the unsent decisions for a checkpoint."""
-        return _UNSENT.dump_json([*self._unsent.copy().values()]).decode()
-
-    def restore(self, dumped: str) -> None:
-        """Add the decisions that a lost run has dumped. The saga ignores those that it already has."""
-        for unsent in _UNSENT.validate_json(dumped):
-            self.add(*unsent)
-
-    @asynccontextmanager
-    async def sending(self) -> AsyncGenerator[tuple[Decision, ...]]:
-        """Yield the decisions for one request to carry, and forget them once that request has succeeded."""
-        # The lock keeps parallel requests in their order.
-        async with self._pricing:
-            unsent = self._unsent.copy()
-            decisions = tuple([await self._priced(*known) for known in unsent.values()])
-        yield decisions
-        for id_ in unsent:
-            self._unsent.pop(id_, None)
-
-    async def _priced(self, decision: Decision, reported: JsonObject | None, model: str) -> Decision:
-        # LangChain gives an answer from its cache a usage without tokens, if it had none.
-        if isinstance(decision, RefusedCall) or reported is None or "input_tokens" not in reported:
-            return decision
-        await self._engine.client()
-        answer = AIMessage("", usage_metadata=reported)
-        price = self._engine.prices.get(model) or self._engine.prices.get(decision.model)
-        # The first call loads the list prices, and leases must be renewed meanwhile.
-        usage = await asyncio.to_thread(usage_of, answer, model, price)
-        return decision.model_copy(update={"usage": usage})
+"""The timeout of a query to a saga that another run drives."""
 
 
 class RemoteSaga:
     """A client's handle to one ``ApplicationSaga``, whose workflow may not have been started yet.
 
     Attributes:
-        start: How it runs, if the next call starts it.
-        started: Whether its workflow may exist.
-        ended: How it has ended, once this process knows.
-        unattended_since: Since when (``time.monotonic``) nobody has read its stream; its lease then runs out.
+        start: The input with which the workflow starts, if the next request starts it.
+        started: Whether the workflow may exist. It is set before the first request, whose outcome may stay unknown.
+        ended: How the saga has ended, once this process knows.
+        unattended_since: Since when (``time.monotonic``) the run's stream has waited for its reader. If the reader
+            never comes back, we let the lease run out.
     """
 
     def __init__(self, engine: Engine, saga_id: str, start: OpenTransaction) -> None:
-        self.id, self.start, self.started = saga_id, start, False
+        self.id = saga_id
+        self.start = start
+        self.started = False
         self.ended: Ended | None = None
         self.unattended_since: float | None = None
         self._engine = engine
         self._driven: DrivenTransaction | None = None
         self._renewing: asyncio.Task[None] | None = None
+        # The calls that wait for their replies, each with the event that is set when it no longer does.
         self._calls: dict[Handoff, asyncio.Event] = {}
         self._paused = False
-        self._waiting = 0
+        self._pending_steps = 0
+        # The wait for the admission place with which the saga begins.
         self._admitting: asyncio.Task[Place] | None = None
 
     @asynccontextmanager
     async def admitted(self, *, waited: float = 0) -> AsyncGenerator[None]:
-        """Wait until the saga may begin, unless it has. The body's first request then goes to Temporal at once.
+        """Wait until admission control lets a new saga begin, and reserve a place for the body's first request.
 
-        Its run may have ``waited`` for some seconds already. Raises ``Overloaded``.
+        A saga that has started does not wait here. ``waited`` is the seconds that the run has already spent in queues.
+
+        Raises:
+            Overloaded: The run has waited too long, or too many others wait.
         """
         if self.started:
             yield
             return
-        # Parallel calls share the wait.
-        admitting = self._admitting or asyncio.create_task(self._engine.admission.enter(is_new=True, waited=waited))
-        self._admitting = admitting
-        place = await asyncio.shield(admitting)
+        # Parallel calls share one wait, which the cancellation of one of them must not end.
+        if self._admitting is None:
+            self._admitting = asyncio.create_task(self._engine.admission.enter(is_new=True, waited=waited))
+        place = await asyncio.shield(self._admitting)
         try:
             yield
         finally:
@@ -178,40 +123,48 @@ class RemoteSaga:
     @asynccontextmanager
     async def _in_place(self) -> AsyncGenerator[None]:
         """Hold a place for a request: the one with which the saga was admitted, or else the next that is free."""
-        admitting = self._admitting
-        has_place = admitting and admitting.done() and not admitting.exception() and admitting.result().is_unused
-        place = admitting.result() if admitting and has_place else await self._engine.admission.enter()
+        place = self._reserved_place() or await self._engine.admission.enter()
         with place.sending():
             yield
 
+    def _reserved_place(self) -> Place | None:
+        """The place that ``admitted`` has got, unless another request has used it."""
+        admitting = self._admitting
+        if admitting is None or not admitting.done() or admitting.exception():
+            return None
+        place = admitting.result()
+        return place if place.is_unused else None
+
     async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
-        """Send a call to the saga, and return its reply. The call's attempts run through the ``handoff``."""
+        """Send a call to the saga, and return its reply. Meanwhile the call's attempts run through the ``handoff``."""
         activities = self._engine.activities
-        activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
+        activities.handoffs[request.id] = handoff
+        self._calls[handoff] = asyncio.Event()
         self.started = True
         try:
             await self._engine.client()
             activities.remember(self.id, request.id, handoff)
             await self.hold()
             async with unsent.sending() as decisions:
-                reply = await self._request(
-                    lambda driven: driven.call(request.model_copy(update={"decisions": decisions}))
-                )
+                request = request.model_copy(update={"decisions": decisions})
+                reply = await self._request(lambda driven: driven.call(request))
         except WorkflowFailureError:
             reply = Reply(ended=await self._terminated())
         except TemporalUnreachable:
-            await self._hand_in(handoff.only_evidence)
+            # The tool may have run, and its result may never reach the saga.
+            await self._report_late(handoff.only_evidence)
             raise
         finally:
             del activities.handoffs[request.id]
             self._calls.pop(handoff).set()
             handoff.close()
+
         if reply.ended is not None:
             self._release(reply.ended)
-            left, evidence = reply.ended.report.residuals, handoff.only_evidence
-            in_doubt = {residual.key for residual in left if residual.status is ResidualStatus.IN_DOUBT}
-            if evidence and evidence.call.step_key in in_doubt:
-                await self._hand_in(evidence)
+            evidence = handoff.only_evidence
+            if evidence and _is_in_doubt(reply.ended.report, evidence.call.step_key):
+                # The saga has given up on this call, but we know its result.
+                await self._report_late(evidence)
         return reply
 
     async def admit_model(self, request: ModelRequest, unsent: Decisions) -> Reply:
@@ -243,16 +196,17 @@ class RemoteSaga:
 
         Returns None if the saga pauses, is no longer awaited, or has no history.
         """
-        handle = (await self._engine.client()).get_workflow_handle_for(ApplicationSaga.run, self.id)
+        client = await self._engine.client()
+        handle = client.get_workflow_handle_for(ApplicationSaga.run, self.id)
         result = asyncio.create_task(if_found(handle.result()))
         try:
-            while not (await asyncio.wait([result], timeout=_APPROVAL_POLL))[0]:
-                # The worker that is asked may have died with the other run.
+            while not await _is_done_within(result, _POLL):
+                if not is_awaited():
+                    return None
+                # The worker that gets the query may have died with the other run. The saga's lease then ends the wait.
                 with suppress(RPCError, WorkflowQueryFailedError):
-                    if (
-                        not is_awaited()
-                        or (await handle.query(ApplicationSaga.progress, rpc_timeout=_ASK_WITHIN)).paused
-                    ):
+                    progress = await handle.query(ApplicationSaga.progress, rpc_timeout=_ASK_WITHIN)
+                    if progress.paused:
                         return None
             return result.result()
         except WorkflowFailureError:
@@ -261,9 +215,13 @@ class RemoteSaga:
             result.cancel()
 
     async def finish_by(self, saga_id: str) -> None:
-        """Commit a saga that has stopped after its pivot, since another one has taken its run to the end."""
-        held = (await self._engine.client()).get_workflow_handle(f"{RESIDUALS}{self.id}")
-        await self._request(lambda _: if_found(held.execute_update(FINISHED, saga_id, result_type=SagaReport)))
+        """Commit this saga, which has stopped after its pivot, because the saga ``saga_id`` has completed its run.
+
+        This saga's own workflow has ended. Its residuals workflow, which waits for an operator, takes the update.
+        """
+        client = await self._engine.client()
+        residuals = client.get_workflow_handle(f"{RESIDUALS}{self.id}")
+        await self._request(lambda _: if_found(residuals.execute_update(FINISHED, saga_id, result_type=SagaReport)))
 
     async def result(self, identity: str) -> Reply:
         """The recorded result of a call."""
@@ -271,17 +229,20 @@ class RemoteSaga:
 
     async def is_pending(self, approval_id: str) -> bool:
         """Wait for one polling interval, and return whether the approval is still undecided."""
-        await asyncio.sleep(_APPROVAL_POLL)
-        return any(approval.id == approval_id for approval in (await self.status()).approvals)
+        await asyncio.sleep(_POLL)
+        report = await self.status()
+        return any(approval.id == approval_id for approval in report.approvals)
 
     async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
         """Wait up to ``after`` seconds, and return whether the step is still pending and unchanged."""
-        self._waiting += 1
+        self._pending_steps += 1
         try:
+            # The lease starts to run again when the step ends, and we have to notice that in time to renew it.
             await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
-            return pending in (await self.status()).pending
+            report = await self.status()
+            return pending in report.pending
         finally:
-            self._waiting -= 1
+            self._pending_steps -= 1
 
     async def status(self) -> SagaReport:
         """The saga's current report."""
@@ -292,7 +253,7 @@ class RemoteSaga:
         pause = pause.model_copy(update={"client": self.start.client})
         if pause.deadline is not None:
             self._paused = True
-            self._release(None, pause.deadline)
+            self._release(None, open_for=pause.deadline)
         await self._request(lambda driven: if_found(driven.handle.signal(ApplicationSaga.pause, pause)))
 
     async def resume(self) -> Progress | None:
@@ -301,9 +262,13 @@ class RemoteSaga:
         async def take_over(driven: DrivenTransaction) -> Progress | None:
             await self._check_application(driven)
             progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
-            if progress is None and await if_found(driven.handle.result()):
-                return await self._after_revocation(await driven.handle.query(ApplicationSaga.progress))
-            return progress
+            if progress is not None:
+                return progress
+            # A saga that has ended takes no update, but still answers a query.
+            ended = await if_found(driven.handle.result())
+            if ended is None:
+                return None
+            return await self._after_revocation(await driven.handle.query(ApplicationSaga.progress))
 
         try:
             return await self._request(take_over)
@@ -311,7 +276,7 @@ class RemoteSaga:
             return Progress(ended=await self._terminated())
 
     async def finish_calls(self) -> None:
-        """Wait for the calls that have begun, although their callers may have left. The others are not made."""
+        """Wait for the replies to all calls. A tool whose code has begun runs to its end; the others are not run."""
         calls = self._calls.copy()
         for handoff in calls:
             handoff.close()
@@ -323,19 +288,13 @@ class RemoteSaga:
     ) -> Ended | None:
         """Commit the saga, or roll it back if there is a ``cause`` that is not ``kept``.
 
-        Returns how it has really ended, which may differ if it had ended before; or None if it does not exist.
+        Returns how the saga has really ended, which may differ if it had ended before; None if it does not exist.
         """
         ended = None
         try:
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
             await self.finish_calls()
-            if cause is None:
-                request = EndRequest(commit=True, answer=answer or {})
-            else:
-                request = EndRequest(
-                    commit=cause.kept, reason=cause.message, kind=cause.kind, advice=cause.advice, answer=answer or {}
-                )
-            request = request.model_copy(update={"decisions": decisions})
+            request = _end_request(cause, answer or {}, decisions)
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
             ended = await self._terminated()
@@ -343,16 +302,13 @@ class RemoteSaga:
             self._release(ended)
         return ended
 
-    async def _hand_in(self, evidence: LateResult | None) -> None:
-        """Deliver a result that an outage has kept from the saga, in the background, so that no person is needed."""
+    async def _report_late(self, evidence: LateResult | None) -> None:
+        """Deliver, in the background, a result that an outage has kept from the saga.
+
+        The undo can then use it. Otherwise the call would stay in doubt, and a person would have to decide.
+        """
         if evidence is not None:
             self._in_background(report_late(await self._engine.client(), evidence))
-
-    async def _close(self) -> None:
-        """Wait for the audit entries and the record of a saga that has committed. The record describes its tools."""
-        with suppress(TemporalError):
-            await (await self._engine.client()).get_workflow_handle(self.id).result()
-        self._forget()
 
     def _in_background(self, work: Coroutine[object, object, object]) -> None:
         """Run a coroutine in the background. The process waits for it before it exits."""
@@ -368,21 +324,16 @@ class RemoteSaga:
             return progress
         return progress.model_copy(update={"ended": progress.ended.model_copy(update={"report": report})})
 
+    # Sending a request.
+
     async def _request(self, send: Callable[[DrivenTransaction], Awaitable[T]]) -> T:
-        client = await self._engine.client()
-        # Lists of sagas leave a dry run out, and recovery has nothing to undo.
-        options = self._engine.options.model_copy(update={"visibility": False} if self.start.dry_run else {})
-        start = self.start.model_copy(update={"options": options})
-        driven = self._driven = self._driven or DrivenTransaction(
-            client,
-            self.id,
-            start,
-            task_queue=self._engine.task_queue,
-            admit=self._in_place,
-            is_congested=lambda: self._engine.admission.is_congested,
-        )
-        # A query may have come before the saga's policy and principal were known.
-        driven.start = start
+        """Make one request to the saga, and wait for as long as the saga shows signs of life.
+
+        Raises:
+            TemporalUnreachable: Temporal, or every worker of the saga, does not answer.
+            WorkflowFailureError: The saga's workflow was terminated.
+        """
+        driven = self._driven_with(await self._engine.client())
         request = asyncio.ensure_future(send(driven))
         try:
             await self._watch(request, driven)
@@ -397,23 +348,51 @@ class RemoteSaga:
         finally:
             request.cancel()
 
+    def _driven_with(self, client: Client) -> DrivenTransaction:
+        """The saga's client, with the latest input for its start."""
+        options = self._engine.options
+        if self.start.dry_run:
+            # Lists of sagas leave a dry run out, and recovery has nothing to undo.
+            options = options.model_copy(update={"visibility": False})
+        start = self.start.model_copy(update={"options": options})
+
+        if self._driven is None:
+            self._driven = DrivenTransaction(
+                client,
+                self.id,
+                start,
+                task_queue=self._engine.task_queue,
+                admit=self._in_place,
+                is_congested=lambda: self._engine.admission.is_congested,
+            )
+        # A query may have created the client before the saga's policy and principal were known.
+        self._driven.start = start
+        return self._driven
+
     async def _watch(self, request: asyncio.Future[T], driven: DrivenTransaction) -> None:
-        """Wait for a request, and raise if its saga will not answer. A congested server is up, and gets no checks."""
+        """Wait for a request, and raise if its saga will not answer.
+
+        A request may rightly take long, as while its tool runs. So we don't time it out, but query the saga.
+        """
+        # A saga that we have not started may be another application's, whose workers are not running.
         may_be_foreign = not self.started
-        silent = 0
-        while not (await asyncio.wait([request], timeout=_SUSPECT_AFTER if may_be_foreign else _CHECK_EVERY))[0]:
+        failed_checks = 0
+        while not await _is_done_within(request, _SUSPECT_AFTER if may_be_foreign else _CHECK_EVERY):
             if self._engine.admission.is_congested:
-                silent = 0
-            elif may_be_foreign:
+                # Temporal is known to be up, and a query would only add to its load.
+                failed_checks = 0
+                continue
+            if may_be_foreign:
                 may_be_foreign = False
                 await self._check_application(driven)
-            else:
-                try:
-                    await driven.status()
-                    silent = 0
-                except (RPCError, WorkflowQueryFailedError):
-                    if (silent := silent + 1) == _SILENT_CHECKS:
-                        raise
+                continue
+            try:
+                await driven.status()
+                failed_checks = 0
+            except (RPCError, WorkflowQueryFailedError):
+                failed_checks += 1
+                if failed_checks == _SILENT_CHECKS:
+                    raise
 
     async def _check_application(self, driven: DrivenTransaction) -> None:
         """Raise ``CountermandError`` if another application has started the saga, since only its workers answer."""
@@ -426,60 +405,120 @@ class RemoteSaga:
                 "Countermand(name=...)"
             )
 
-    async def hold(self) -> None:
-        """Renew the lease until the saga is paused or ended. A saga that starts its own clients needs none."""
-        if self._renewing is None and not (self._paused or self.start.client):
-            self._renewing = asyncio.create_task(self._renew())
-            self._engine.before_exit[self] = lambda: self.end(
-                Cause(kind=CauseKind.CANCELLED, message="its process exited")
-            )
+    async def _terminated(self) -> Ended:
+        """The outcome of a saga whose workflow was terminated, and so has returned no report of its own."""
+        if await was_held(await self._engine.client(), self.id):
+            # It was under way in a backup that was restored, and waits for a person.
+            state = SagaState.NEEDS_ATTENTION
+            cause = Cause(kind=CauseKind.RESTORED, message=STOPPED)
+        else:
+            state = SagaState.COMPENSATING
+            cause = Cause(kind=CauseKind.TERMINATED, message="its workflow was terminated, and is left to recovery")
+        return Ended(report=SagaReport(id=self.id, state=state, cause=cause), session=SessionState())
 
-    def _release(self, ended: Ended | None, open_for: timedelta = timedelta()) -> None:
-        """Stop renewing the lease. The saga's tools are kept for as long as it may need their undos."""
+    # The lease, and what this process keeps for the saga.
+
+    async def hold(self) -> None:
+        """Renew the lease until the saga is paused or ended, and roll the saga back if the process exits before."""
+        # The saga of a served graph starts its clients as activities, and so needs no renewals to see them die.
+        is_served = bool(self.start.client)
+        if self._renewing is not None or self._paused or is_served:
+            return
+        self._renewing = asyncio.create_task(self._renew())
+        exited = Cause(kind=CauseKind.CANCELLED, message="its process exited")
+        self._engine.before_exit[self] = lambda: self.end(exited)
+
+    async def _renew(self) -> None:
+        """Renew the lease three times in its duration, until this task is cancelled."""
+        while True:
+            await asyncio.sleep(self.start.lease.total_seconds() / 3)
+            if self._driven is None or self._has_lost_reader():
+                continue
+            if self._pending_steps:
+                # No lease runs out while a step is pending, and days of renewals would fill the history.
+                continue
+            with suppress(RPCError):
+                await self._driven.renew()
+
+    def _has_lost_reader(self) -> bool:
+        """Whether the run's stream has waited for its reader for a whole lease. Such a run may never reach its end."""
+        if self.unattended_since is None:
+            return False
+        return time.monotonic() - self.unattended_since >= self.start.lease.total_seconds()
+
+    def _release(self, ended: Ended | None, *, open_for: timedelta = timedelta()) -> None:
+        """Stop renewing the lease, and decide how long this process keeps the tools that the saga has called.
+
+        Args:
+            ended: How the saga has ended; None if it is paused, or its outcome is not known.
+            open_for: How long a paused saga waits to be resumed.
+        """
         self.ended = ended or self.ended
         if self._renewing is not None:
             self._renewing.cancel()
         self._engine.before_exit.pop(self, None)
-        if ended is not None and ended.report.state in LASTING:
-            self._in_background(self._close())
-        elif ended is not None and ended.report.state is SagaState.COMPENSATED:
-            self._forget()
-        elif self.id in self._engine.activities.used:
-            if ended is not None and ended.report.state is SagaState.COMPENSATING:
-                self._engine.before_exit[self] = lambda: self._settle(ended.report)
-            kept = open_for + self.start.lease + self._engine.options.heal_for
-            asyncio.get_running_loop().call_later(kept.total_seconds(), self._forget)
 
-    async def _settle(self, report: SagaReport) -> None:
+        state = ended.report.state if ended else None
+        if state in LASTING:
+            self._in_background(self._drop_tools_after_record())
+            return
+        if state is SagaState.COMPENSATED:
+            self._drop_tools()
+            return
+        if self.id not in self._engine.activities.used:
+            return
+
+        # Undos may still come: after the pause, then the lease, and then for as long as they are retried.
+        if ended is not None and state is SagaState.COMPENSATING:
+            self._engine.before_exit[self] = lambda: self._await_rollback(ended.report)
+        needed_for = open_for + self.start.lease + self._engine.options.heal_for
+        asyncio.get_running_loop().call_later(needed_for.total_seconds(), self._drop_tools)
+
+    async def _await_rollback(self, report: SagaReport) -> None:
+        """Wait, before the process exits, for a rollback that is still under way. It may need this process's undos."""
         client = await self._engine.client()
         if report.cause is not None and report.cause.kind is CauseKind.TERMINATED:
-            # The janitor may come after this process, which has the undos, is gone.
+            # We start the recovery ourselves, because the janitor may come only after this process is gone.
             await recover(client, self.id, self._engine.options)
             await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
-        elif (await settled_or_watching(client, report)).state is SagaState.COMPENSATING:
+            return
+        latest = await settled_or_watching(client, report)
+        if latest.state is SagaState.COMPENSATING:
             logging.getLogger("countermand").warning(
                 "saga %s still watches for a late request: run the application or its worker, so that it can undo one",
                 self.id,
             )
 
-    def _forget(self) -> None:
+    async def _drop_tools_after_record(self) -> None:
+        """Wait until a committed saga has written its record, which describes its tools, and then drop those."""
+        with suppress(TemporalError):
+            client = await self._engine.client()
+            await client.get_workflow_handle(self.id).result()
+        self._drop_tools()
+
+    def _drop_tools(self) -> None:
+        """Free what this process has kept for the saga's undos, and no longer wait for the saga at the exit."""
         self._engine.activities.drop_saga(self.id)
         self._engine.before_exit.pop(self, None)
 
-    async def _renew(self) -> None:
-        while True:
-            await asyncio.sleep(self.start.lease.total_seconds() / 3)
-            unattended = timedelta(seconds=time.monotonic() - (self.unattended_since or time.monotonic()))
-            # No lease runs out while a step is pending, and days of renewals would fill the history.
-            if self._driven is not None and not self._waiting and unattended < self.start.lease:
-                with suppress(RPCError):
-                    await self._driven.renew()
 
-    async def _terminated(self) -> Ended:
-        if await was_held(await self._engine.client(), self.id):
-            held = Cause(kind=CauseKind.RESTORED, message=STOPPED)
-            return Ended(
-                report=SagaReport(id=self.id, state=SagaState.NEEDS_ATTENTION, cause=held), session=SessionState()
-            )
-        cause = Cause(kind=CauseKind.TERMINATED, message="its workflow was terminated, and is left to recovery")
-        return Ended(report=SagaReport(id=self.id, state=SagaState.COMPENSATING, cause=cause), session=SessionState())
+def _end_request(cause: Cause | None, answer: JsonObject, decisions: tuple[Decision, ...]) -> EndRequest:
+    """The request that ends a saga. For a ``kept`` cause it is a commit with a reason, so that nothing is undone."""
+    if cause is None:
+        request = EndRequest(commit=True, answer=answer)
+    else:
+        request = EndRequest(
+            commit=cause.kept, reason=cause.message, kind=cause.kind, advice=cause.advice, answer=answer
+        )
+    return request.model_copy(update={"decisions": decisions})
+
+
+def _is_in_doubt(report: SagaReport, step_key: str) -> bool:
+    """Whether a saga has left a step to a person, because it can't tell whether that call took effect."""
+    return any(each.key == step_key and each.status is ResidualStatus.IN_DOUBT for each in report.residuals)
+
+
+async def _is_done_within(future: asyncio.Future[T], seconds: float) -> bool:
+    """Wait for a future for a limited time. Unlike ``asyncio.wait_for``, this leaves it running after the timeout."""
+    done, _ = await asyncio.wait([future], timeout=seconds)
+    return bool(done)

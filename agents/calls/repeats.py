@@ -1,4 +1,17 @@
-"""Not twice: what a repeated request gets in place of its effects, and what a thread must not do again."""
+"""Keeps an effect from happening twice across sagas. ``memo.py`` does that within one saga.
+
+A request may be delivered again with the same idempotency key. Only the first delivery gets a saga. The others wait for
+that saga, and get its recorded results as a ``FirstOutcome``::
+
+    delivery 1, key K    starts the saga, calls book(...), commits
+    delivery 2, key K    waits; its book(...) then gets the result of delivery 1
+
+One run may also span several sagas. If a saga stops after its pivot, the resumed run makes its further calls in the
+*rest*. If a saga is ``kept``, the resumed run makes them in its *continuation*. Both ids are derived from that of the
+first saga, so that any process finds them, and two runs that resume at once share them.
+
+Lastly, a rollback may fail to undo an effect. ``Remains`` keeps the thread's model from making that effect again.
+"""
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -35,38 +48,48 @@ from countermand.saga.requests import Request, start_once
 
 @dataclass
 class FirstOutcome:
-    """How the first delivery of a request has ended: its saga is committed, or waits to be resumed.
+    """How the first delivery of a request has ended: its effects stay, or its saga waits to be resumed.
 
     Attributes:
-        report: None if it had no saga.
-        answer: What its run has returned; empty if that was not kept.
-        steps: The calls that the repeat has not asked for yet.
+        key: The request's idempotency key.
+        report: The report of the first delivery's saga; None if it had no saga.
+        answer: What the first delivery's run has returned; empty if that was not kept.
+        steps: The first delivery's calls that the repeat has not asked for yet.
     """
 
     key: str
     report: SagaReport | None
     answer: JsonObject
     steps: list[RecordedStep]
-    _has_called: bool = False
+    _has_repeated_effect: bool = False
 
     @property
     def is_paused(self) -> bool:
-        """Whether its run was interrupted."""
+        """Whether the first delivery's run was interrupted."""
         return self.report is not None and self.report.state is SagaState.OPEN
 
     def reply_to(self, tool: AnyTool, args: JsonObject) -> Reply:
         """The recorded outcome of a call. Raises ``IdempotencyError`` if the first request did not make that call."""
-        step = next((step for step in self.steps if (step.tool, step.args) == (tool.name, args)), None)
+        step = next((step for step in self.steps if step.tool == tool.name and step.args == args), None)
         if step is None:
             raise IdempotencyError(self.key)
+
         self.steps.remove(step)
-        self._has_called |= tool.effect is not Effect.READ
-        return Reply(result=step.result) if step.outcome is Outcome.DONE else Reply(error=step.message or "refused")
+        if tool.effect is not Effect.READ:
+            self._has_repeated_effect = True
+        if step.outcome is Outcome.DONE:
+            return Reply(result=step.result)
+        return Reply(error=step.message or "refused")
 
     def error_if_partly_repeated(self) -> IdempotencyError | None:
-        """Return an error if the repeat has made some of the first request's calls, but not all."""
-        is_partial = self._has_called and any(step.outcome is Outcome.DONE for step in self.steps)
-        return IdempotencyError(self.key) if is_partial else None
+        """Return an error if the repeat has made some of the first request's calls, but not all.
+
+        It is then another request under the same key. A repeat that makes no call at all is fine.
+        """
+        has_left_out_call = any(step.outcome is Outcome.DONE for step in self.steps)
+        if self._has_repeated_effect and has_left_out_call:
+            return IdempotencyError(self.key)
+        return None
 
 
 async def claim(
@@ -81,7 +104,7 @@ async def claim(
         remote = RemoteSaga(engine, saga_id, start)
         await remote.begin(memo)
         if engine.admission.is_congested:
-            # Temporal takes a start before any worker has, so the start alone would not show how busy those are.
+            # Temporal accepts a start without any worker. A query needs one, and so shows admission how busy they are.
             with suppress(TemporalUnreachable):
                 await remote.status()
 
@@ -92,6 +115,7 @@ async def claim(
             if caller.left:
                 raise CallerLeft
             saga_id, is_new = await start_once(client, request, begin)
+
         remote = RemoteSaga(engine, saga_id, start)
         if is_new:
             remote.started = True
@@ -99,25 +123,40 @@ async def claim(
         try:
             return remote, await first_outcome(engine, remote, request.key, caller)
         except SagaRolledBack as failed:
-            if failed.report.state is not SagaState.COMPENSATED or was_revoked(failed.report):
+            # If the first delivery has left nothing behind, this one tries again in a new saga. But what a person has
+            # revoked must not come back.
+            may_try_again = failed.report.state is SagaState.COMPENSATED and not was_revoked(failed.report)
+            if not may_try_again:
                 raise
 
 
 async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Caller) -> FirstOutcome:
     """Wait until another run's saga commits or is paused. Raises ``SagaRolledBack`` if it ends otherwise."""
-    client, ended = await engine.client(), await remote.end_or_pause(lambda: not caller.left)
+    client = await engine.client()
+    ended = await remote.end_or_pause(lambda: not caller.left)
     if caller.left:
         raise CallerLeft
+
     saga = await read_saga(client, remote.id)
-    report = ended.report if ended and saga.state is SagaState.OPEN else await with_rest(client, saga.as_report())
+    if ended and saga.state is SagaState.OPEN:
+        # We have seen the saga end, and what we have read does not show that yet.
+        report = ended.report
+    else:
+        report = await with_rest(client, saga.as_report())
     if report.state not in {SagaState.OPEN, *LASTING}:
         raise SagaRolledBack(report)
-    kept = ended or await read_closed(client, remote.id)
-    if report.state is SagaState.KEPT and not (kept and kept.answer):
-        # Its run was stopped. Running it again would repeat the calls that stay.
+
+    # Once Temporal has dropped the history, only the saga's record has the answer.
+    stored = ended or await read_closed(client, remote.id)
+    answer = stored.answer if stored else {}
+    if report.state is SagaState.KEPT and not answer:
+        # The first run was stopped before its answer. Running it again would repeat the calls that stay.
         raise SagaRolledBack(report)
-    steps = sorted([*saga.steps, *(kept.repeated if kept else ())], key=lambda step: step.no)
-    return FirstOutcome(key, report, kept.answer if kept else {}, steps)
+
+    # A ``once_per`` call that got an earlier call's result is not among the saga's own steps.
+    repeated = stored.repeated if stored else ()
+    steps = sorted([*saga.steps, *repeated], key=lambda step: step.no)
+    return FirstOutcome(key, report, answer, steps)
 
 
 def rest_of(saga_id: str) -> str:
@@ -126,14 +165,17 @@ def rest_of(saga_id: str) -> str:
 
 
 def continuation_of(saga_id: str) -> str:
-    """The id of the saga that continues the run of a kept one. It may end before any checkpoint has its id."""
+    """The id of the saga that continues the run of a kept one.
+
+    The id is derived, because that saga may end before any checkpoint names it.
+    """
     return f"{RUN}{digest(saga_id)[-32:]}"
 
 
 async def latest_report(client: Client, saga_id: str) -> SagaReport:
     """Read the report of a run: that of its saga, or of the last one that has continued it. Raises ``SagaNotFound``."""
     report = await report_of_run(client, saga_id)
-    with suppress(SagaNotFound):
+    with suppress(SagaNotFound):  # A kept saga need not have been continued.
         while keeps_calls(report):
             report = await report_of_run(client, continuation_of(report.id))
     return report
@@ -141,11 +183,12 @@ async def latest_report(client: Client, saga_id: str) -> SagaReport:
 
 async def report_of_run(client: Client, saga_id: str) -> SagaReport:
     """Read the report of a saga, with that of its run's rest. Raises ``SagaNotFound``."""
-    return await with_rest(client, (await read_saga(client, saga_id)).as_report())
+    saga = await read_saga(client, saga_id)
+    return await with_rest(client, saga.as_report())
 
 
 async def with_rest(client: Client, first: SagaReport) -> SagaReport:
-    """Add the steps and the remaining effects of the saga that has continued a saga's run, if there is one."""
+    """Merge a saga's report with that of its rest, if it has one, so that the run appears as one saga."""
     if not first.id.startswith((RUN, REQUEST)):
         # Users choose other ids, such as those of a batch's lines, and these may end like that of a rest.
         return first
@@ -153,36 +196,65 @@ async def with_rest(client: Client, first: SagaReport) -> SagaReport:
         rest = (await read_saga(client, rest_of(first.id))).as_report()
     except SagaNotFound:
         return first
-    state, left = first.state, rest.residuals
-    if rest.state in {SagaState.OPEN, *LASTING} and state is not SagaState.COMMITTED:
-        tools = await tools_for(client, rest.id)
-        left = tuple(
-            _as_residual(step)
-            for step in rest.steps
-            if tools.named(step.tool).effect is not Effect.READ and step.outcome is not Outcome.REFUSED
-            if step.compensation is Compensation.NONE and not step.repeated
-        )
-    elif rest.state is SagaState.KEPT:
-        state = SagaState.KEPT
-    elif was_revoked(rest) and state is SagaState.COMMITTED:
-        state = SagaState.PARTLY_COMPENSATED
-    elif rest.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
-        state = SagaState.NEEDS_ATTENTION
-    cause = None if state is SagaState.COMMITTED else rest.cause or first.cause
-    both = {"steps": (*first.steps, *rest.steps), "residuals": (*first.residuals, *left)}
-    return first.model_copy(update={"state": state, "cause": cause, **both})
+
+    rest_is_in_effect = rest.state in {SagaState.OPEN, *LASTING}
+    if rest_is_in_effect and first.state is not SagaState.COMMITTED:
+        # The run has not committed as a whole, so the effects of the rest are residuals, like those of the first saga.
+        state = first.state
+        residuals = await _effects_as_residuals(client, rest)
+    else:
+        state = _joint_state(first.state, rest)
+        residuals = rest.residuals
+
+    cause = None if state is SagaState.COMMITTED else (rest.cause or first.cause)
+    return first.model_copy(
+        update={
+            "state": state,
+            "cause": cause,
+            "steps": (*first.steps, *rest.steps),
+            "residuals": (*first.residuals, *residuals),
+        }
+    )
+
+
+def _joint_state(first: SagaState, rest: SagaReport) -> SagaState:
+    """The state of a run whose first saga, in the state ``first``, has passed its pivot."""
+    if rest.state is SagaState.KEPT:
+        return SagaState.KEPT
+    if was_revoked(rest) and first is SagaState.COMMITTED:
+        return SagaState.PARTLY_COMPENSATED
+    if rest.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
+        return SagaState.NEEDS_ATTENTION
+    return first
+
+
+async def _effects_as_residuals(client: Client, report: SagaReport) -> tuple[Residual, ...]:
+    """A residual for each step of a saga that has, or may have, an effect of its own which no undo has touched."""
+    tools = await tools_for(client, report.id)
+    residuals: list[Residual] = []
+    for step in report.steps:
+        is_read = tools.named(step.tool).effect is Effect.READ
+        if is_read or step.outcome is Outcome.REFUSED or step.repeated:
+            continue
+        if step.compensation is Compensation.NONE:
+            residuals.append(_as_residual(step))
+    return tuple(residuals)
 
 
 def _as_residual(step: StepReport) -> Residual:
-    is_done = step.outcome is Outcome.DONE
-    message = f"{step.tool} {'had' if is_done else 'may have had'} its effect"
-    status = ResidualStatus.IN_EFFECT if is_done else ResidualStatus.IN_DOUBT
+    if step.outcome is Outcome.DONE:
+        message = f"{step.tool} had its effect"
+        status = ResidualStatus.IN_EFFECT
+    else:
+        message = f"{step.tool} may have had its effect"
+        status = ResidualStatus.IN_DOUBT
     return Residual(step_no=step.no, key=step.key, tool=step.tool, message=message, status=status)
 
 
 def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
-    """Whether the call of a residual may be made again. Without a key, a watch could undo the new call's effect."""
+    """Whether the call of a residual may be made again: no effect is known to remain, and the saga only checks."""
     if residual.status is ResidualStatus.WATCHING:
+        # The saga still undoes a late request. An undo that does not go by the key could hit the new call's effect.
         return tool is not None and tool.undo is not None and tool.undoes_by_key
     return residual.status is ResidualStatus.SECOND_CHECK
 
@@ -192,15 +264,16 @@ class Remains:
     """The effects that a thread has left behind. A model that tries again would make them a second time.
 
     Attributes:
-        tools: Their tools. Since a model may word the same call differently, any call of these needs an approval.
-        calls: Those of sagas that are not resolved. The very same call is refused.
+        tools: The names of their tools. A model may word the same call differently, so any call of these tools needs
+            an approval.
+        calls: The calls whose residuals are not resolved. The very same call is refused.
     """
 
     tools: set[str] = field(default_factory=set[str])
     calls: list[RecordedStep] = field(default_factory=list[RecordedStep])
 
     async def add(self, client: Client, saga_ids: Iterable[str]) -> None:
-        """Add the residuals of some sagas."""
+        """Add the calls that some sagas have failed to undo. A saga that can no longer be read adds nothing."""
         for saga_id in saga_ids:
             with suppress(SagaNotFound):
                 saga = await read_saga(client, saga_id)
@@ -211,6 +284,8 @@ class Remains:
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
-        same = (step.call.saga_id for step in self.calls if (step.tool, step.args) == (tool, args))
-        saga_id = next(same, "")
-        return saga_id and f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"
+        for step in self.calls:
+            if step.tool == tool and step.args == args:
+                saga_id = step.call.saga_id
+                return f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"
+        return ""

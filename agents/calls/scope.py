@@ -1,10 +1,18 @@
-"""``CallScope``: what a declared tool finds around it, and how its call becomes a step or a read."""
+"""``CallScope``: the way from a declared tool into its transaction.
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+A declared tool looks up the scope of the run or block around it, and hands its call to that scope::
+
+    search("hotels")    a plain read    runs directly; only what it has returned is noted, for the policy
+    book("Ritz")        an effect       becomes a step of the saga (``step.py``)
+
+A read costs no round trip to Temporal. It becomes a step only if the saga has to judge, order or run it.
+"""
+
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
-from typing import Any, NoReturn, Self
+from typing import NoReturn, Self
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
@@ -30,7 +38,33 @@ TASK = "langgraph_checkpoint_ns"
 
 def task_ids(config: RunnableConfig | None) -> list[str]:
     """Return the ids of the graph tasks that the calling code and ``config`` belong to; none outside a graph."""
-    return [task for known in (ensure_config(), config or {}) if (task := (known.get("metadata") or {}).get(TASK))]
+    ids: list[str] = []
+    for source in (ensure_config(), config or {}):
+        metadata = source.get("metadata") or {}
+        if task_id := metadata.get(TASK):
+            ids.append(task_id)
+    return ids
+
+
+@dataclass
+class _Call:
+    """A call in progress.
+
+    Attributes:
+        step: Its way through the saga; None for a plain read.
+        has_returned: Whether it has ended without an exception.
+        result: What it has returned.
+    """
+
+    step: StepCall | None
+    has_returned: bool = False
+    result: object = None
+
+    def returns(self, result: object) -> object:
+        """Keep the call's result for the policy, and pass it on."""
+        self.has_returned = True
+        self.result = result
+        return result
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,11 +72,11 @@ class CallScope:
     """The surroundings of a tool call: a ``transaction()`` block or a run of a wrapped graph, possibly nested.
 
     Attributes:
-        transaction: The transaction that it belongs to.
-        options: Its own arguments.
+        transaction: The transaction that the scope belongs to.
+        options: The arguments of this scope's own ``wrap`` or ``transaction``.
         block: The task of the calls that no graph makes.
         tasks: The tasks of the run and of its subgraphs, by their ids.
-        outer: The scopes around it.
+        outer: The scopes around this one, innermost first.
     """
 
     transaction: Transaction
@@ -64,15 +98,18 @@ class CallScope:
     def task(self, config: RunnableConfig | None = None) -> Task | None:
         """The task of the calling code, or else of a config; None in a graph that is outside a wrapped one."""
         ids = task_ids(config)
-        return next((self.tasks[id_] for id_ in ids if id_ in self.tasks), None) if ids else self.block
+        if not ids:
+            return self.block
+        return next((self.tasks[task_id] for task_id in ids if task_id in self.tasks), None)
 
     def call(self, invocation: Invocation) -> object:
         """Run a tool call as a step of the saga, or directly if it is a plain read."""
         try:
             return self._call(self._watched(invocation))
         finally:
+            save = self._save_after(invocation)
             # On an event loop, an async checkpointer's blocking methods would wait for that very loop.
-            if (save := self._save_after(invocation)) and not is_on_loop():
+            if save and not is_on_loop():
                 SyncCaller(self.transaction.engine.submit, save).wait()
 
     async def acall(self, invocation: Invocation) -> object:
@@ -84,20 +121,22 @@ class CallScope:
                 await AsyncCaller(self.transaction.engine.submit, save).wait()
 
     def _call(self, invocation: Invocation) -> object:
-        with self._calling(invocation) as (step, returned):
+        with self._calling(invocation) as call:
+            step = call.step
             if step is None:
-                return returned(invocation.run(None))
+                return call.returns(invocation.run(None))
             with step.entered():
                 SyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
-            return step.for_caller(returned(step.result()))
+            return step.for_caller(call.returns(step.result()))
 
     async def _acall(self, invocation: Invocation) -> object:
-        with self._calling(invocation) as (step, returned):
+        with self._calling(invocation) as call:
+            step = call.step
             if step is None:
-                return returned(await invocation.arun(None))
+                return call.returns(await invocation.arun(None))
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
-            return step.for_caller(returned(step.result()))
+            return step.for_caller(call.returns(step.result()))
 
     def _save_after(self, invocation: Invocation) -> Work[None] | None:
         """Return how to store what the policy has learned from a call, if that must precede the next checkpoint.
@@ -109,13 +148,16 @@ class CallScope:
         return None
 
     def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
-        """Record a call with invalid arguments, which counts as refused."""
-        if (task := self.task()) is not None:
-            self.transaction.apply_options()
-            entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
-            entry.refuse(f"{name}: {why}")
-            entry.add_id(call_id)
-            entry.excused = self.may_continue
+        """Record a call with invalid arguments as refused, so that the run does not commit unless it is corrected."""
+        task = self.task()
+        if task is None:
+            return
+        # A pause would start the saga, to keep this refusal. Its principal can be read only here, within a task.
+        self.transaction.apply_options()
+        entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
+        entry.refuse(f"{name}: {why}")
+        entry.add_id(call_id)
+        entry.excused = self.may_continue
 
     def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""
@@ -124,22 +166,31 @@ class CallScope:
             self.note_invalid(tool.name, call_id, "its arguments are invalid")
 
     def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
-        """Note a tool that is no step, and return whether it may have an effect that no undo covers.
+        """Note the call of a tool that is not declared, and return whether it may have an effect that no undo covers.
+
+        Args:
+            name: The tool's name.
+            has_run: Whether the call was made before the run was resumed. It is then too late to forbid it.
 
         Raises:
-            ToolDeclarationError: It is about to run, but may not.
+            ToolDeclarationError: The tool is about to run, but may not.
         """
-        options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
-        # What a declared tool does is covered by its undo.
         if self._calling_tool():
+            # What a declared tool does, even through other tools, is covered by its undo.
             return False
+
         policy = self.transaction.options.policy or Policy()
         if not has_run and name in policy.ruled_tools:
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
-        if any(fnmatchcase(name, read) for each in options for read in each.reads):
+
+        all_options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
+        read_patterns = [pattern for options in all_options for pattern in options.reads]
+        if any(fnmatchcase(name, pattern) for pattern in read_patterns):
             return False
-        is_excluded = policy.tools is not None and name not in policy.tools
-        if not has_run and (is_excluded or any(each.undeclared == "refuse" or each.dry_run for each in options)):
+
+        # In a dry run, the tool would have its real effect.
+        refuses_undeclared = any(options.undeclared == "refuse" or options.dry_run for options in all_options)
+        if not has_run and (refuses_undeclared or _is_excluded(name, policy)):
             self._stop(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
@@ -148,79 +199,110 @@ class CallScope:
 
     def _stop(self, why: str) -> NoReturn:
         """Fail the transaction, also if the graph handles the error that this raises."""
-        self.transaction.fail(error := ToolDeclarationError(why))
+        error = ToolDeclarationError(why)
+        self.transaction.fail(error)
         raise error
 
     @contextmanager
-    def _calling(self, invocation: Invocation) -> Generator[tuple[StepCall | None, Callable[[Any], object]]]:
-        """Yields the call's step, unless it is a plain read, and a function that notes and returns its result."""
-        transaction, tool, task = self.transaction, invocation.tool.declaration, self.task(invocation.config)
+    def _calling(self, invocation: Invocation) -> Generator[_Call]:
+        """Decide whether a call is a step or a plain read. Afterwards, tell the policy what the call has returned."""
+        transaction = self.transaction
+        tool = invocation.tool.declaration
+        task = self.task(invocation.config)
         args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
-        results: list[object] = []
-        step = None
         (task or self.block).show_messages(transaction)
-        planned = transaction.options.dry_run and is_simulated(args)
-        if planned or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
-            step = StepCall(transaction, self._checked(task, tool), invocation, args, excused=self.may_continue)
+
+        # In a dry run, a provider would know nothing of the made-up results of earlier steps.
+        uses_made_up_value = transaction.options.dry_run and is_simulated(args)
+        step = None
+        if uses_made_up_value or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+            step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
         elif tool.trust.untrusted_output:
+            # A pause would start the saga, to keep the taint. Its principal can be read only here, within a task.
             transaction.apply_options()
             transaction.reads.read_untrusted = True
+
+        call = _Call(step)
         try:
-            yield step, lambda result: results.append(result) or result
+            yield call
         finally:
-            # The text of an error comes from the provider, too.
-            failed = not results or error_in(results[0]) is not None
-            result = None if failed else as_json(results[0])
-            in_thread = invocation.call_id is not None and task is not None and len(task.position) == 1
-            transaction.reads.add(tool, args, result, failed=failed, in_thread=in_thread)
+            # A failed call is noted too, since the text of an error also comes from the provider.
+            failed = not call.has_returned or error_in(call.result) is not None
+            result = None if failed else as_json(call.result)
+            is_in_outermost_graph = task is not None and len(task.position) == 1
+            becomes_thread_message = invocation.call_id is not None and is_in_outermost_graph
+            transaction.reads.add(tool, args, result, failed=failed, in_thread=becomes_thread_message)
 
     def _watched(self, invocation: Invocation) -> Invocation:
+        """The call, with its code run through the recorder if the run is being recorded or replayed."""
         recorder = self.transaction.recorder
-        return (
-            recorder.watch(invocation, (self.task(invocation.config) or self.block).position)
-            if recorder
-            else invocation
-        )
+        if recorder is None:
+            return invocation
+        task = self.task(invocation.config) or self.block
+        return recorder.watch(invocation, task.position)
 
-    def _checked(self, task: Task | None, tool: AnyTool) -> Task:
+    def _task_for_step(self, task: Task | None, tool: AnyTool) -> Task:
         """Return the task in which a step is made. Raises ``CountermandError`` if no step can be made here."""
-        transaction = self.transaction
         if outer := self._calling_tool():
-            # Both undos would run.
+            # A rollback would run the undos of both, and so undo the inner effect twice.
             raise ToolDeclarationError(
                 f"tool {outer!r} calls the declared tool {tool.name!r}: declare only one of them"
             )
         if task is None:
-            # The graph's interrupts, retries and failures would go unnoticed.
-            transaction.fail(error := NoTransaction(tool.name))
+            # The call comes from a graph that is not wrapped, whose interrupts, retries and failures we don't see.
+            error = NoTransaction(tool.name)
+            self.transaction.fail(error)
             raise error
-        for own in (scope.options.principal for scope in (self, *self.outer)):
-            # An agent must not act in another user's saga. Without a context of its own, it acts for the saga's.
-            if own and own is not transaction.options.principal:
-                with suppress(AttributeError, LookupError, TypeError):
-                    transaction.apply_options()
-                    transaction.check_principal(own(get_runtime()) if callable(own) else own)
+        self._check_principals()
         return task
 
+    def _check_principals(self) -> None:
+        """Raise ``CountermandError`` if a nested graph or block was given another principal than the saga has.
+
+        An agent must not act in another user's saga.
+        """
+        transaction = self.transaction
+        for scope in (self, *self.outer):
+            source = scope.options.principal
+            if not source or source is transaction.options.principal:
+                continue
+            # The function fails if its graph was run without a context. That graph then acts for the saga's principal.
+            with suppress(AttributeError, LookupError, TypeError):
+                transaction.apply_options()
+                principal = source(get_runtime()) if callable(source) else source
+                transaction.check_principal(principal)
+
     def _calling_tool(self) -> str | None:
-        transaction, name = running_tool.get() or (None, None)
-        return name if transaction is self.transaction else None
+        """The name of this transaction's declared tool within whose code the calling code runs, if there is one."""
+        running = running_tool.get()
+        if running is None or running.transaction is not self.transaction:
+            return None
+        return running.name
 
     def _is_step(self, tool: SagaTool) -> bool:
-        """Whether the tool's calls go through the saga. A read does only if a rule applies, or if it takes a key."""
-        policy, declared = self.transaction.options.policy, tool.declaration
-        ruled = policy is not None and (
-            tool.name in policy.ruled_tools or (policy.tools is not None and tool.name not in policy.tools)
-        )
+        """Whether all calls of a tool go through the saga. Those of a read do only if they need something of it."""
+        declared = tool.declaration
+        if declared.effect is not Effect.READ:
+            return True
+
+        policy = self.transaction.options.policy
+        has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
+        needs_guard = declared.approval == "always" or any(declared.trust.argument_ids.values())
         parameters = tool.definition.parameters
-        guarded = declared.approval == "always" or any(declared.trust.argument_ids.values())
-        needs_step = tool.definition.on_worker or bool(parameters.keys | parameters.contexts)
+        takes_key_or_context = bool(parameters.keys or parameters.contexts)
         is_ordered = bool(declared.execution.after) or not declared.execution.parallel
-        return declared.effect is not Effect.READ or ruled or guarded or needs_step or is_ordered
+        return has_rule or needs_guard or tool.definition.on_worker or takes_key_or_context or is_ordered
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
-        """Whether the guard has to judge a read. A saga that was resumed knows of reads that this process does not."""
+        """Whether the guard has to judge a read, because untrusted text may have chosen its sensitive arguments."""
         if tool.trust.sensitive is None or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
-        return (seen.tainted or self.transaction.remote.started) and bool(untrusted_values(tool, args, seen.passages))
+        # A saga that was resumed may know of untrusted reads that this process has not seen.
+        may_have_read_untrusted = seen.tainted or self.transaction.remote.started
+        return may_have_read_untrusted and bool(untrusted_values(tool, args, seen.passages))
+
+
+def _is_excluded(tool_name: str, policy: Policy) -> bool:
+    """Whether a policy lists the tools that are allowed, and this one is not among them."""
+    return policy.tools is not None and tool_name not in policy.tools

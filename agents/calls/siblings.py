@@ -44,10 +44,10 @@ class Sibling:
     """One call of the message.
 
     Attributes:
-        tool: Its declaration; None if its tool is not declared.
-        was_made: Whether an earlier run has made it. If it does not come again, its task has ended.
-        task: LangGraph's id of the task that makes it.
-        interrupt: The error with which it has paused the run.
+        tool: The tool's declaration; None if the tool is not declared.
+        was_made: Whether an earlier run has made the call. If it does not come again, its task has already ended.
+        task: LangGraph's id of the task that makes the call.
+        interrupt: The error with which the call has paused the run.
     """
 
     name: str
@@ -68,29 +68,37 @@ class Sibling:
         """Whether its effect comes at once, and can't be undone."""
         return self.tool is not None and self.tool.effect is Effect.IRREVERSIBLE and not self.tool.outbox
 
-    def names(self, other: "Sibling") -> bool:
-        """Whether its tool declares that it comes after the other one's."""
+    @property
+    def runs_alone(self) -> bool:
+        """Whether its tool is declared with ``parallel=False``."""
+        return self.tool is not None and not self.tool.execution.parallel
+
+    def is_declared_after(self, other: "Sibling") -> bool:
+        """Whether this call's tool names the other call's tool in ``after`` or ``paid_by``."""
         if self.tool is None or other.name == self.name:
             return False
         return other.name in {*self.tool.execution.after, self.tool.paid_by}
 
     def needs(self, other: "Sibling") -> bool:
-        """Whether it may run only if the other one has succeeded."""
-        if self.names(other):
+        """Whether this call may run only if the other one has succeeded."""
+        if self.is_declared_after(other):
             return True
-        return self.is_pivot and other.has_effect and not other.is_pivot and not other.names(self)
+        # Nothing can be rolled back after a pivot. So it follows the other effects, unless they are declared after it.
+        can_be_undone = other.has_effect and not other.is_pivot
+        return self.is_pivot and can_be_undone and not other.is_declared_after(self)
 
     def excludes(self, other: "Sibling") -> bool:
-        """Whether the two must not run at the same time."""
-        return any(call.tool is not None and not call.tool.execution.parallel for call in (self, other))
+        """Whether the two calls must not run at the same time."""
+        return self.runs_alone or other.runs_alone
 
 
 class Siblings:
-    """The calls of one message. Their tools report from any thread."""
+    """The calls of one message. Their tools report from any thread, and wait on the engine's loop."""
 
     def __init__(self, calls: Sequence[Sibling]) -> None:
         self._calls = calls
         self._lock = threading.Lock()
+        # Completed and replaced at each change of a status. Unlike an asyncio event, any thread can complete it.
         self._changed = Future[None]()
 
     def begin(self, name: str, call_id: str | None, task: str) -> Sibling | None:
@@ -124,23 +132,27 @@ class Siblings:
             call.tool = tool
             self._set(call, Status.WAITING)
             # No record shows the reads that ended before a pause, and LangGraph does not make them again.
-            missing = [other for other in self._expected() if is_repeat and not other.has_effect]
+            not_coming = self._expected_reads() if is_repeat else []
+
         while True:
             with self._lock:
-                awaited = [other for other in self._awaited_by(call) if other not in missing]
+                awaited = [other for other in self._awaited_by(call) if other not in not_coming]
                 if not awaited:
                     self._check_needs(call)
                     self._set(call, Status.RUNNING)
                     return
                 changed = asyncio.wrap_future(self._changed)
-            if not (await asyncio.wait([changed], timeout=_PATIENCE))[0]:
-                missing += self._give_up_on(awaited, call)
+            has_changed, _ = await asyncio.wait([changed], timeout=_PATIENCE)
+            if not has_changed:
+                not_coming += self._give_up_on(awaited, call)
 
     def _find(self, name: str, call_id: str | None) -> Sibling | None:
+        """The call of the message that a tool's start belongs to."""
         namesakes = [call for call in self._calls if call.name == name]
         if call_id is not None:
             return next((call for call in namesakes if call.call_id == call_id), None)
-        # A hand-written tool node passes on no ids.
+        # A hand-written tool node passes on no ids. We take the first call that has not begun, or else one that the
+        # node may be trying again.
         for status in (Status.EXPECTED, Status.PAUSED, Status.FAILED):
             for call in namesakes:
                 if call.status is status:
@@ -148,16 +160,18 @@ class Siblings:
         return None
 
     def _set(self, call: Sibling, status: Status) -> None:
+        """Change a call's status, and wake the calls that wait. Hold the lock."""
         call.status = status
         changed = self._changed
         self._changed = Future[None]()
         changed.set_result(None)
 
-    def _expected(self) -> list[Sibling]:
-        return [call for call in self._calls if call.status is Status.EXPECTED]
+    def _expected_reads(self) -> list[Sibling]:
+        """The calls without a declared effect that have not begun."""
+        return [call for call in self._calls if call.status is Status.EXPECTED and not call.has_effect]
 
     def _before(self, call: Sibling) -> list[Sibling]:
-        """The calls that come before one. The order is that of the message, except that each follows what it needs."""
+        """The calls that precede a call. The order is that of the message, except that each follows what it needs."""
         ordered: list[Sibling] = []
         left = [*self._calls]
         while True:
@@ -170,6 +184,7 @@ class Siblings:
             left.remove(following)
 
     def _awaited_by(self, call: Sibling) -> list[Sibling]:
+        """The unfinished calls that precede a call, and that it needs or must not overlap with."""
         unfinished = {Status.EXPECTED, Status.WAITING, Status.RUNNING}
         return [
             other
@@ -178,10 +193,14 @@ class Siblings:
         ]
 
     def _give_up_on(self, awaited: Sequence[Sibling], call: Sibling) -> list[Sibling]:
-        """Return the awaited calls that will not come. Raises ``PolicyRefused`` if the call has to follow one."""
+        """Return the awaited calls that we no longer expect to begin, since nothing has happened for a while.
+
+        Raises:
+            PolicyRefused: ``call`` needs one of them, and no earlier run has made that one either.
+        """
         with self._lock:
             if any(other.status is Status.RUNNING for other in self._calls):
-                # They may be waiting for its thread.
+                # The awaited calls may only be waiting for the running call's thread.
                 return []
             missing = [other for other in awaited if other.status is Status.EXPECTED]
         for other in missing:
@@ -190,14 +209,19 @@ class Siblings:
         return missing
 
     def _check_needs(self, call: Sibling) -> None:
+        """Raise if a call that this one needs has failed; or else, if such a call has paused the run."""
         needed = [other for other in self._before(call) if call.needs(other)]
         for other in needed:
             if other.status is Status.FAILED:
                 raise PolicyRefused("after", f"not run, since it depends on {other.name}, which has failed")
         for other in needed:
-            if other.interrupt is not None and other.status is Status.PAUSED:
-                # A task passes on only one error, which must have the question. Two tasks must not ask it twice.
-                raise other.interrupt if other.task == call.task else GraphInterrupt(())
+            if other.status is not Status.PAUSED or other.interrupt is None:
+                continue
+            if other.task == call.task:
+                # A task passes on only one of its calls' errors, and that one must have the question.
+                raise other.interrupt
+            # The other task asks the question. This one pauses without any, so that it is not asked twice.
+            raise GraphInterrupt(())
 
 
 @dataclass(frozen=True)

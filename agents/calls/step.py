@@ -21,6 +21,7 @@ from langgraph.types import Interrupt
 from countermand.agents.calls import results
 from countermand.agents.calls.approvals import (
     REPEAT,
+    Answer,
     Edit,
     Question,
     SpokenQuestion,
@@ -36,6 +37,7 @@ from countermand.agents.calls.arguments import (
     without_defaults,
 )
 from countermand.agents.calls.caller import Caller, CallerLeft
+from countermand.agents.calls.duplicates import check_not_duplicate
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.entries import Entry
 from countermand.agents.calls.langgraph_internals import is_pause, skip_answers
@@ -58,7 +60,7 @@ from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaSta
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.saga.model.wording import for_developer
+from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import checked_ids, returned_kinds
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import Definition, Invocation
@@ -68,13 +70,23 @@ _LONGEST_BLOCK = timedelta(hours=1)
 
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 5.0
-"""Seconds between looks at a pending step."""
+"""Seconds between two queries of a pending step. The pause grows from the first value to the second."""
 
 
 class StepCall:
     """One tool call on its way through the saga.
 
     The caller waits for ``run`` within ``entered``, and then takes the ``result``.
+
+    Args:
+        transaction: The transaction in which the call is made.
+        task: The task that makes it.
+        invocation: The tool, and the arguments as its code gets them.
+        args: The arguments that the model or the code has chosen, as JSON.
+        excused: Whether a refusal is left to the caller, and rolls nothing back.
+
+    Raises:
+        ToolRefused: The call comes from a ``@task`` whose caller has failed.
     """
 
     def __init__(
@@ -86,25 +98,34 @@ class StepCall:
             given = without_defaults(invocation.tool.declaration, args)
             transaction.memo.add_left_over(task.position, invocation.tool.name, given, refusal)
             raise ToolRefused(refusal)
+
         self._transaction = transaction
         self._task = task
         self._invocation = invocation
         self._tool = invocation.tool.declaration
         self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
-        # The memo counts a script as one effect.
+        # The tool that runs a script is a read, but the memo counts the script as one effect.
         self._is_read = self._tool.effect is Effect.READ and not self._script_tools
         self._agent = agent_in(invocation.config.get("metadata") or {})
-        self._by_model = invocation.call_id is not None or task.calls_of(self._tool.name) > 0
+
+        # A hand-written tool node passes on no call id. The model's last message then shows that it has asked.
+        has_call_id = invocation.call_id is not None
+        calls_in_message = task.calls_of(self._tool.name)
+        self._by_model = has_call_id or calls_in_message > 0
         self._entry = transaction.memo.enter(
             task.position,
             self._tool.name,
             without_defaults(self._tool, args),
-            by_model=invocation.call_id is not None or task.calls_of(self._tool.name) > 1,
+            # If the message has only one call of the tool, a second call from that node is the node's own retry.
+            by_model=has_call_id or calls_in_message > 1,
             only_call=task.only_call == self._tool.name,
         )
+        # Only ``_describe`` sets ``shown``, so a new entry has none.
         self._is_repeat = bool(self._entry.shown)
         self._made = self._entry.made
         self._describe(self._entry, args, excused=excused)
+
+        # If a runnable around the call fails, its retry or its fallback may claim the call.
         enclosing_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
         task.on_failure.append((enclosing_run, self._entry.abandon))
         self._code = ToolCode(transaction, invocation)
@@ -127,21 +148,23 @@ class StepCall:
 
     @contextmanager
     def entered(self) -> Generator[None]:
-        """Keep the memo's entry up to date, however the wait for ``run`` ends."""
+        """Surround the caller's wait for ``run``: check that the call can be made, and record its outcome in the memo."""
         entry = self._entry
         try:
             if not self._is_read:
                 entry.check_state(state_read_by(self._invocation))
+            # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
             if not entry.committed_in:
                 self._transaction.prepare(self._invocation.tool.definition)
             yield
             self._note_reply()
         except Exception as error:
+            # A tool's own errors arrive in the reply. This one is ours, and must count even if the graph handles it.
             if not is_pause(error):
                 self._transaction.fail(error)
             raise
         except BaseException:
-            # It was cancelled, and its effect may still land. Only a repeat of the call can account for it.
+            # The caller was cancelled, but the effect may still land. Only a repeat of the call can account for it.
             entry.expect_effect()
             if self._is_latest:
                 entry.abandon()
@@ -150,17 +173,23 @@ class StepCall:
             if self._is_latest:
                 entry.finish()
             if self._is_read or self._reply.repeated:
+                # The call has no effect of its own for which the run would have to account.
                 entry.supersede()
 
     def _note_reply(self) -> None:
+        """Record the saga's final reply in the memo."""
         entry = self._entry
-        has_interrupted = is_pause(self._code.last.raised)
-        entry.answer(has_result=self._reply.result is not None, refusal="" if has_interrupted else self._reply.error)
-        if entry.done and entry.identity not in self._task.finished:
-            self._task.finished.add(entry.identity)
-            if entry.interrupts and not self._code.answers.places:
-                # The tool's code did not run again, so the task's next ``interrupt()`` would get the tool's answers.
-                entry.interrupts = skip_answers(entry.interrupts)
+        # The saga takes a tool's own ``interrupt()`` for a refusal. It is none: the resumed run makes the call again.
+        refusal = "" if is_pause(self._code.last.raised) else self._reply.error
+        entry.answer(has_result=self._reply.result is not None, refusal=refusal)
+
+        if not entry.done or entry.identity in self._task.finished:
+            return
+        self._task.finished.add(entry.identity)
+        if entry.interrupts and not self._code.answers.places:
+            # The tool asked questions when it first ran, and this repeat has not run its code. LangGraph gives out
+            # answers in order, so the task's next ``interrupt()`` would get the tool's.
+            entry.interrupts = skip_answers(entry.interrupts)
 
     @property
     def _is_latest(self) -> bool:
@@ -172,11 +201,14 @@ class StepCall:
         transaction = self._transaction
         entry = self._entry
         if entry.committed_in:
+            # The run is a replay or a fork, and an earlier saga has made this call.
             self._reply = await transaction.saga(entry.committed_in).result(entry.identity)
             return
         if transaction.first is not None:
+            # The run repeats a request with an idempotency key.
             self._reply = transaction.first.reply_to(self._tool, recorded_arguments(self._invocation))
             return
+
         await transaction.mark_threads(caller)
         await transaction.engine.client()
         while not caller.left:
@@ -185,24 +217,26 @@ class StepCall:
             if reply.pending is not None:
                 entry.expect_effect()
                 await self._await_pending(reply.pending, caller)
-            elif reply.approval is None:
-                return
-            else:
+            elif reply.approval is not None:
                 await self._ask_person(reply.approval, caller)
+            else:
+                return
 
     def result(self) -> object:
-        """The tool's result, or its refusal as the caller expects it."""
+        """Turn the saga's reply into what the tool itself would have returned or raised, and show it in the stream."""
         transaction = self._transaction
         reply = self._reply
         attempt = self._code.last
         if not self._is_read and not is_pause(attempt.raised):
             event = {"countermand": "step", "saga": transaction.remote.id, "tool": self._tool.name}
             transaction.show({**event, "call": self._entry.shown, "outcome": self._outcome()})
+
         if reply.ended is not None:
             self._stop_run(reply.ended.report.state)
         if reply.result is None:
             return results.refusal(self._invocation, attempt, reply.error, warning=self._warning())
         if attempt.returned:
+            # The code has run in this process, so the caller gets the very object, and not a copy from its record.
             return attempt.returned[0]
         try:
             return results.restored(self._invocation, reply.result, dry_run=transaction.options.dry_run)
@@ -231,6 +265,7 @@ class StepCall:
         if state is SagaState.COMMITTED:
             transaction.fail(CountermandError(f"another run of this thread has committed saga {transaction.remote.id}"))
         else:
+            # The tool's own error, if it has raised one, becomes the cause of ``SagaRolledBack``.
             transaction.fail(self._code.last.raised)
         transaction.check_open()
 
@@ -242,6 +277,7 @@ class StepCall:
         except PolicyRefused as refusal:
             self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
             if refusal.rule == "schema":
+                # This marks the arguments as invalid, so that the tool's next call counts as their correction.
                 self._entry.args = ""
             return Reply(error=f"{self._tool.name}: {refusal}")
 
@@ -262,16 +298,18 @@ class StepCall:
                 if caller.left:
                     raise CallerLeft
                 reply = await self._send(caller, stalled=turn.stalled)
-            has_refused = bool(self._code.last.raised or self._code.last.refused)
-            turn.has_got_locks = reply.result is not None or has_refused
+            # A tool that has run and refused has had its locks too, which shows the others that the queue moves.
+            tool_has_refused = bool(self._code.last.raised or self._code.last.refused)
+            turn.has_got_locks = reply.result is not None or tool_has_refused
         return reply
 
     def _queued_locks(self) -> tuple[str, ...]:
-        """The locks for which the call waits in this process first; none if its saga may hold a lock already."""
+        """The names of the locks for which the call waits in this process, before it goes to the saga."""
         transaction = self._transaction
         if not self._tool.locks or self._entry.done or transaction.options.dry_run:
             return ()
         if any(other.locks for other in transaction.memo.entries if other is not self._entry):
+            # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock tables can see.
             return ()
         return lock_names(self._tool.locks, recorded_arguments(self._invocation))
 
@@ -281,25 +319,36 @@ class StepCall:
         entry = self._entry
         if transaction.is_finished:
             raise NoTransaction(self._tool.name)
-        invocation = self._invocation
-        for answer in entry.answers:
-            if isinstance(answer.decision, Edit):
-                invocation = edited(invocation, answer.decision)
+
+        invocation = self._with_edits()
         args = recorded_arguments(invocation, dry_run=transaction.options.dry_run)
         self._check_may_be_made(args)
         request = await self._request(args, stalled=stalled)
+
         self._code.last = Attempt()
         handoff = Handoff(invocation.tool.definition, self._code.context, caller, partial(self._code.job, invocation))
         with transaction.memo.sending() as notes:
             call = transaction.remote.call(request.model_copy(update={"notes": notes}), handoff, transaction.decisions)
+            # If the tool fails, the saga may roll back before it replies.
             reply = await transaction.showing_undos(
                 call, caller, expects_rollback=lambda: self._code.last.raised is not None
             )
+
         if self._code.answers.places:
+            # A repeat, which does not run the tool's code, has to skip that many answers.
             entry.interrupts = len(self._code.answers.places)
         if self._script_tools:
+            # Only the saga knows whether the script has really called an irreversible tool.
             entry.pivots = reply.pivoted
         return reply
+
+    def _with_edits(self) -> Invocation:
+        """The call with the arguments that a reviewer has put in place of the model's. Raises ``PolicyRefused``."""
+        invocation = self._invocation
+        for answer in self._entry.answers:
+            if isinstance(answer.decision, Edit):
+                invocation = edited(invocation, answer.decision)
+        return invocation
 
     @property
     def _tools(self) -> list[AnyTool]:
@@ -307,59 +356,85 @@ class StepCall:
         return self._script_tools or [self._tool]
 
     def _check_may_be_made(self, args: JsonObject) -> None:
+        """Apply the rules that need the run's memo or its thread, which the saga lacks. Raises ``PolicyRefused``."""
         transaction = self._transaction
         entry = self._entry
         if refusal := transaction.remains.why_not(self._tool.name, args):
             if transaction.options.is_strict:
                 transaction.memo.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
+
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in self._tools)
         if entry.done:
-            # It only gets its earlier result.
+            # A repeat only gets its earlier result.
             return
         if entry.pivots:
             self._check_pivot()
         if not self._is_read:
-            self._check_not_twice()
+            check_not_duplicate(transaction.memo, entry, is_strict=transaction.options.is_strict)
 
     async def _request(self, args: JsonObject, *, stalled: timedelta) -> CallRequest:
-        transaction = self._transaction
-        engine = transaction.engine
-        reads = transaction.reads
-        definition = self._invocation.tool.definition
-        last = self._entry.answers[-1] if self._entry.answers else None
-        served_by = await self._served_by()
-        checked = self._with_id_checks(args, served_by) if self._by_model else self._tool
-        may_repeat_what_remains = any(tool.name in transaction.remains.tools for tool in self._tools)
-        policy = transaction.options.policy or Policy()
-        start = transaction.remote.start
-        # An earlier run of a served turn may have been another release's, which has renamed the saga's rules.
-        saga_has_policy = policy == start.policy and start.client <= 1
-        details = CallDetails(
-            identity=self._entry.identity,
-            tool=describe(checked, definition.results.schema() if transaction.options.dry_run else None),
-            # A served run is no better a place than any worker, which also keeps to the rate of the tool's provider.
-            queue=None if transaction.served and served_by else engine.own_queue,
-            environment=(*engine.environment.items(),),
-            seen=reads.state_for_script(self._tools) if self._script_tools else reads.state_for(self._tool, args),
-            reason=last.decision.message if last and isinstance(last.decision, Verdict) else "",
-            context=self._code.context.recorded(engine.activities.listed, start.principal),
-            ask=REPEAT if may_repeat_what_remains else None,
-            agent=self._agent,
-            script_tools=script_tools_of(definition),
-            shares_task=bool(last and self._invocation.call_id and self._task.only_call is None),
-            waited_for_locks=stalled,
-            policy=Policy() if saga_has_policy else policy,
-            new_names=namesakes.new_names(),
-        )
+        """Build the call's next request, with a person's last answer to its approval, if there is one."""
+        answer = self._entry.answers[-1] if self._entry.answers else None
+        details = await self._details(args, answer, stalled=stalled)
         return CallRequest(
             id=uuid.uuid4().hex,
             tool=self._tool.name,
             args=args,
-            approved=last.decision.type != "reject" if last else None,
-            question=last.question.id if last else "",
+            approved=None if answer is None else answer.decision.type != "reject",
+            question=answer.question.id if answer else "",
             details=details,
         )
+
+    async def _details(self, args: JsonObject, answer: Answer | None, *, stalled: timedelta) -> CallDetails:
+        """Collect what the saga needs to judge and run the call. It has neither the tool nor the run's messages."""
+        transaction = self._transaction
+        engine = transaction.engine
+        definition = self._invocation.tool.definition
+
+        served_by = await self._served_by()
+        # A served run is no better a place than any worker, which also keeps to the rate of the tool's provider.
+        runs_on_any_worker = bool(transaction.served and served_by)
+        # Only a model guesses ids, and only a dry run has to make up a result.
+        tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
+        result_schema = definition.results.schema() if transaction.options.dry_run else None
+        may_repeat_what_remains = any(each.name in transaction.remains.tools for each in self._tools)
+        # Such a task runs again for the answer to each of its calls, but one approval allows only one try.
+        shares_task = bool(self._invocation.call_id) and self._task.only_call is None
+
+        return CallDetails(
+            identity=self._entry.identity,
+            tool=describe(tool, result_schema),
+            queue=None if runs_on_any_worker else engine.own_queue,
+            environment=tuple(engine.environment.items()),
+            seen=self._relevant_reads(args),
+            reason=answer.decision.message if answer and isinstance(answer.decision, Verdict) else "",
+            context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
+            ask=REPEAT if may_repeat_what_remains else None,
+            agent=self._agent,
+            script_tools=script_tools_of(definition),
+            shares_task=shares_task and answer is not None,
+            waited_for_locks=stalled,
+            policy=self._policy_to_send(),
+            new_names=namesakes.new_names(),
+        )
+
+    def _relevant_reads(self, args: JsonObject) -> SessionState:
+        """The part of the run's reads on which the policy's verdict depends. A script's arguments are not known yet."""
+        reads = self._transaction.reads
+        if self._script_tools:
+            return reads.state_for_script(self._script_tools)
+        return reads.state_for(self._tool, args)
+
+    def _policy_to_send(self) -> Policy:
+        """This release's policy, whose rules the saga adds to its own; an empty one if the saga has the same."""
+        policy = self._transaction.options.policy or Policy()
+        start = self._transaction.remote.start
+        # An earlier run of a served turn may have been another release's, which has renamed the saga's rules.
+        follows_served_run = start.client > 1
+        if policy == start.policy and not follows_served_run:
+            return Policy()
+        return policy
 
     async def _served_by(self) -> Toolset | None:
         """The tools of the application's workers, if the call is for one of them and needs nothing of its graph."""
@@ -376,34 +451,19 @@ class StepCall:
         # The types of their results say which ids come from tools, even before any tool has returned one.
         return tool.with_argument_ids(returned_kinds(self._tool, args, served_by.values()))
 
-    def _check_not_twice(self) -> None:
-        """Refuse a new call if it may repeat an earlier effect, in a way that no later rollback would repair."""
-        memo = self._transaction.memo
-        find_skipped = memo.skipped_for_good if self._transaction.options.is_strict else memo.reworded_by
-        skipped = find_skipped(self._entry)
-        if skipped:
-            reason = f"no rollback would undo it, and it may repeat {skipped.shown}, which is in effect"
-            advice = "code that runs again must first repeat its calls, with the same arguments"
-            raise PolicyRefused(REPEAT, for_developer(reason, advice))
-        if memo.made_for_same_job(self._entry):
-            reason = "another agent with the same instructions has already made this call"
-            advice = (
-                "to retry an agent, raise an error within with_retry(). To have its job done twice, give each of the "
-                "two jobs its own words"
-            )
-            raise PolicyRefused(REPEAT, for_developer(reason, advice))
-
     def _check_pivot(self) -> None:
-        """Refuse an irreversible call if the saga would be rolled back anyway."""
+        """Refuse an irreversible call if the saga is already bound to be rolled back, which it then could not be."""
         memo = self._transaction.memo
         if memo.decision.abort_reason:
             raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
         if not self._transaction.options.is_strict:
+            # Neither a stopped agent nor a refusal rolls this transaction back.
             return
         for stop in memo.unfinished.stops:
             if not stop.may_be_retried:
                 raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
         for other in memo.refused():
+            # A call without a refusal has only been interrupted, and may still be made.
             if other.refusal:
                 raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
 
@@ -414,29 +474,43 @@ class StepCall:
         can_pause = any(task.resumable_id for task in self._task.lineage())
         if self._transaction.options.approvals == "text" and can_pause and not served:
             raise await self._suspension(*self._question_in_words(approval))
-        # A served run that stopped here would run its undeclared tools again.
-        if task_id is None or (served and served.undeclared):
+
+        if task_id is None or self._would_repeat_undeclared():
             await self._await_approval(approval, caller)
-        elif served:
+            return
+        if served:
             # The decision comes from the inbox, and the turn then starts another run.
             raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
-        else:
-            self._entry.question = Question.about(approval)
-            raise await self._suspension(interrupt_for(approval))
+        self._entry.question = Question.about(approval)
+        raise await self._suspension(interrupt_for(approval))
+
+    def _would_repeat_undeclared(self) -> bool:
+        """Whether this is a served run that must not pause: the next run would call its undeclared tools again."""
+        served = self._transaction.served
+        return served is not None and bool(served.undeclared)
 
     def _question_in_words(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
-        """The one question of this run. A plain yes names no call, so the other calls ask when it has its answer."""
+        """The interrupts with which the call pauses its task to ask for a plain yes or no.
+
+        A plain yes names no call, so a run asks only the question of its first such call. The other calls pause too,
+        and ask when the run is resumed.
+        """
         own = interrupt_in_words(approval)
         position = self._task.position
-        question = self._transaction.asked_in_words.setdefault(position[0].graph, SpokenQuestion(own))
-        if question.interrupt.id == own.id:
+        run = position[0].graph
+        question = self._transaction.asked_in_words.setdefault(run, SpokenQuestion(own))
+        is_own_question = question.interrupt.id == own.id
+        if is_own_question:
             self._entry.question = Question.about(approval)
+
         interrupts = question.raise_at(position)
+        # Code on the way out may swallow the interrupt. Each enclosing task then raises it again when it ends.
         for task in self._task.lineage():
             task.pause = task.pause or interrupts
         return interrupts
 
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
+        """Block the call until a person decides in the inbox. Raises if the transaction fails meanwhile."""
         logger.warning(
             "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
             approval.tool,
@@ -449,10 +523,14 @@ class StepCall:
         """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
         transaction = self._transaction
         shown = {"pending": pending.model_dump(mode="json")}
-        is_long = transaction.served or pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
+        needs_user = bool(pending.url)
+        may_take_long = pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
+        # A served run always gives up its worker, since its turn starts another run by itself.
+        should_pause = transaction.served is not None or needs_user or may_take_long
         task_id = self._task.resumable_id
-        if task_id is not None and is_long and not (transaction.served and transaction.served.undeclared):
+        if should_pause and task_id is not None and not self._would_repeat_undeclared():
             raise await self._suspension(Interrupt.from_ns(shown, task_id))
+
         caller.send({"countermand": "pending", "saga": transaction.remote.id, **shown})
         if not transaction.served:  # The chat or batch of a served graph shows it itself.
             log_pending(pending, transaction.remote.id)
@@ -477,6 +555,7 @@ class StepCall:
         effects = [effect.shown for effect in self._transaction.memo.effects()]
         if not effects or entry.excused or self._is_read:
             return ""
+
         if not entry.args:
             arguments = "valid arguments"
         elif entry.may_differ:
@@ -506,8 +585,9 @@ def log_pending(pending: PendingStep, saga_id: str) -> None:
 def script_tools_of(definition: Definition) -> tuple[DescribedTool, ...]:
     """The tools that a script may call, with what the saga needs to plan it."""
     tools = [each.tool for each in definition.script_tools]
-    # A description has no types of results, which say what kinds of ids come from tools.
-    return tuple(
-        describe(each.tool.with_argument_ids(checked_ids(each.tool, tools)), each.results.schema())
-        for each in definition.script_tools
-    )
+    described: list[DescribedTool] = []
+    for each in definition.script_tools:
+        # The result types say which kinds of ids come from tools. A description has no types, so we decide that here.
+        tool = each.tool.with_argument_ids(checked_ids(each.tool, tools))
+        described.append(describe(tool, each.results.schema()))
+    return tuple(described)

@@ -8,8 +8,8 @@ from uuid import UUID
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.types import Interrupt
 
+from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.positions import Position
-from countermand.agents.calls.remote import fast_digest
 from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction
 
@@ -19,13 +19,17 @@ class Task:
     """One execution of a graph's task, or the code of a block.
 
     Attributes:
+        position: Where in the run the task is; empty for a block.
         resumable_id: LangGraph's id of the task; None if it can't be interrupted.
-        only_call: The tool for whose single call the task exists.
+        only_call: The tool's name, if the task exists only to make one call, as the tool tasks of an agent do.
+        messages: The messages of its graph's state.
         outer: The execution within which it runs, if any.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
-        pause: The interrupts of a call within it that waits for a yes or no; empty if another task has the question.
+        pause: Set if a call within it waits for a yes or no: the interrupts with which the task has to end, even if
+            its code swallows the call's own. It is empty if another task asks the question.
         finished: The identities of its calls that have a result.
-        on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
+        on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
+            releases its calls if that run, or one around it, fails.
         places: The places of its running calls among those of their message, by the LangChain runs of their tools.
     """
 
@@ -42,28 +46,38 @@ class Task:
 
     @property
     def is_left_over(self) -> bool:
-        """Whether it belongs to code that has failed. LangGraph lets the ``@task``s of such code run on."""
+        """Whether this execution, or one around it, has failed. LangGraph lets the ``@task``s of such code run on."""
         return self.has_failed or (self.outer is not None and self.outer.is_left_over)
 
     def lineage(self) -> list["Task"]:
         """This execution, and those around it."""
-        return [self, *(self.outer.lineage() if self.outer else ())]
+        if self.outer is None:
+            return [self]
+        return [self, *self.outer.lineage()]
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
         last = self.messages[-1] if self.messages else None
-        return sum(call["name"] == tool for call in last.tool_calls) if isinstance(last, AIMessage) else 0
+        if not isinstance(last, AIMessage):
+            return 0
+        return sum(call["name"] == tool for call in last.tool_calls)
 
     def job(self) -> str:
-        """The digest of the instructions that its graph was given; empty if it has no messages."""
+        """The digest of the instructions that the task's graph was given; empty if it has no human messages.
+
+        Two subagents with the same digest do the same job, so one may be the other's retry (see ``duplicates``).
+        """
         said = [message.text for message in self.messages if isinstance(message, HumanMessage)]
         return fast_digest(said)[-8:] if said else ""
 
     def show_messages(self, transaction: Transaction) -> None:
         """Let the transaction's policy know what the task has read."""
-        transaction.reads.scan(self.messages, of_user=len(self.position) <= 1, tainted=transaction.earlier.tainted)
+        # In a subgraph, the human messages may have been written by another agent's model.
+        is_in_outermost_graph = len(self.position) <= 1
+        transaction.reads.scan(self.messages, of_user=is_in_outermost_graph, tainted=transaction.earlier.tainted)
 
 
 def agent_in(metadata: Mapping[str, object]) -> str | None:
-    """The name that ``create_agent`` has given to the agent of a run."""
-    return re.sub(r"[^A-Za-z0-9._-]", "-", str(metadata.get("lc_agent_name") or ""))[:64] or None
+    """The name that ``create_agent`` has given to the agent of a run, in the characters that a saga's ids allow."""
+    name = str(metadata.get("lc_agent_name") or "")
+    return re.sub(r"[^A-Za-z0-9._-]", "-", name)[:64] or None

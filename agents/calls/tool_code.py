@@ -10,6 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
@@ -32,8 +33,16 @@ from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.results import ExternalResult
 from countermand.tools.langchain.saga_tool import Invocation, is_async
 
-running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_tool", default=None)
-"""The declared tool whose code is running. Work that it starts in the background may outlive its transaction."""
+
+class RunningTool(NamedTuple):
+    """A declared tool whose code is running. Work that it starts in the background may outlive its ``transaction``."""
+
+    transaction: Transaction
+    name: str
+
+
+running_tool: ContextVar[RunningTool | None] = ContextVar("running_tool", default=None)
+"""The declared tool within whose code the current code runs."""
 
 
 @dataclass
@@ -87,21 +96,25 @@ class ToolCode:
     def _attempting(self) -> Generator[None]:
         """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
         self.last = Attempt()
-        # A sync tool runs in its caller's thread, which may be in an ``except`` block.
+        # A sync tool runs in its caller's thread, which may be in an ``except`` block. Python chains that error to the
+        # tool's own, but it says nothing about this call.
         already_handled = sys.exception()
         try:
-            with bound(running_tool, (self._transaction, self._tool.name)), self.answers.for_attempt():
+            with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.answers.for_attempt():
                 yield
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
             raise self._meaning_of(error, already_handled) from None
 
     def _meaning_of(self, error: Exception, already_handled: BaseException | None) -> ToolError:
+        """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
         last = self.last
         declared = self._definition.declared
         if last.returned:
-            # It returned ``Pending``, an error, or a result that does not fit its annotation.
+            # The code itself has raised nothing, and the error comes from ``_record``. The code has returned
+            # ``Pending``, a refusal, or a result that does not fit its annotation.
             last.returned = []
             return error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error))
+
         last.raised = error
         if is_pause(error):
             if declared.interrupts_first or self._tool.effect is Effect.READ:
@@ -116,6 +129,7 @@ class ToolCode:
         return last.meaning
 
     def _record(self, invocation: Invocation, result: object) -> BaseModel:
+        """Keep what the code has returned for the caller, and return the form of it that the saga stores."""
         if inspect.iscoroutine(result):
             # Its effect would come after its step has ended, or never.
             result.close()
@@ -125,8 +139,10 @@ class ToolCode:
         try:
             recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
         except ToolRefused:
+            # ``Failed`` is addressed to the saga. Any other value that means a refusal is what the caller expects.
             self.last.refused = [] if isinstance(result, Failed) else [result]
             raise
         if definition.declared.record is None:
+            # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.
             self.context.hold(result if isinstance(recorded, ExternalResult) else recorded)
         return recorded

@@ -28,12 +28,13 @@ from temporalio.service import RPCError
 
 from countermand.agents.calls.approvals import ApprovalForm, SpokenQuestion
 from countermand.agents.calls.caller import Caller, Work
+from countermand.agents.calls.decisions import Decisions
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
-from countermand.agents.calls.remote import Decisions, RemoteSaga
+from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
 from countermand.saga.driven.messages import OpenTransaction, Pause, Rollback, Wish
 from countermand.saga.model.errors import (

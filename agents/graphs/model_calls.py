@@ -13,7 +13,7 @@ from langchain_core.outputs import LLMResult
 from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, is_on_loop
-from countermand.agents.calls.remote import fast_digest
+from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.task import agent_in
 from countermand.agents.calls.transaction import Transaction

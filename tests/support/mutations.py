@@ -24,16 +24,22 @@ class SeedMutation(NamedTuple):
 
 AGENTS = {
     "a task that starts again keeps its calls": SeedMutation(
-        0, Change("agents/calls/memo.py", "return not below or below[0].graph.startswith(DETACHED)", "return False")
+        0,
+        Change("agents/calls/positions.py", "return not below or below[0].graph.startswith(DETACHED)", "return False"),
     ),
     "a task releases the calls of its siblings": SeedMutation(
-        0, Change("agents/calls/memo.py", "return level.step > task.step or ", "return level.step >= task.step or ")
+        0,
+        Change(
+            "agents/calls/positions.py",
+            "return level.step > starting.step or ",
+            "return level.step >= starting.step or ",
+        ),
     ),
     "any equal call is a repeat": SeedMutation(
         0,
         Change(
             "agents/calls/memo.py",
-            "                return False\n        return self._is_loose(entry)",
+            "                return False\n        return self.counts_as_released(entry)",
             "                return False\n        return True",
         ),
     ),
@@ -44,7 +50,7 @@ AGENTS = {
         13, Change("agents/calls/closing.py", "return _why_refused(transaction) or ", "return ")
     ),
     "a retry keeps the calls of its children": SeedMutation(
-        10, Change("agents/calls/children.py", "lambda child: is_retry or not self", "lambda child: not self")
+        10, Change("agents/calls/children.py", "lambda _: True", "lambda child: not self._may_continue(child)")
     ),
     "a failure begins no series": SeedMutation(
         77, Change("agents/calls/children.py", "self._begin_series(drawn) if needs_series else drawn", "drawn")
@@ -54,7 +60,7 @@ AGENTS = {
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274,
-        Change("agents/calls/children.py", "        self._memo.child_failed(self._attempts[-1].position, child)\n", ""),
+        Change("agents/calls/children.py", "        self._memo.child_failed(self._attempt.task.position, child)\n", ""),
     ),
     "a cancel cuts off a running call": SeedMutation(
         132,

@@ -1,0 +1,86 @@
+"""Refuses a new call that may duplicate an earlier effect, if no rollback could repair that later.
+
+The memo recognizes a repeat by its tool and its arguments. A retried node that adds a timestamp defeats that::
+
+    attempt 1    pay(5, note="09:00:01")    done, and then the node fails
+    attempt 2    pay(5, note="09:00:02")    a new call, as far as the memo can see
+
+Normally the second payment is made. The first is then a lost effect, so the saga is rolled back and both are undone.
+That does not work past a pivot, or with a ``rollback`` option that keeps a run's effects. There the call is refused.
+"""
+
+from countermand.agents.calls.approvals import REPEAT
+from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.positions import CALLED, Position, first_difference
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.wording import for_developer
+
+
+def check_not_duplicate(memo: CallMemo, call: Entry, *, is_strict: bool) -> None:
+    """Raise ``PolicyRefused`` if a new call may duplicate an earlier effect.
+
+    If the transaction ``is_strict``, a lost effect rolls it back, so a reworded call is harmless before the pivot.
+    """
+    earlier = _skipped_at_pivot(memo, call) if is_strict else _reworded_by(memo, call)
+    if earlier:
+        reason = f"no rollback would undo it, and it may repeat {earlier.shown}, which is in effect"
+        advice = "code that runs again must first repeat its calls, with the same arguments"
+        raise PolicyRefused(REPEAT, for_developer(reason, advice))
+
+    if _was_made_for_same_job(memo, call):
+        reason = "another agent with the same instructions has already made this call"
+        advice = (
+            "to retry an agent, raise an error within with_retry(). To have its job done twice, give each of the "
+            "two jobs its own words"
+        )
+        raise PolicyRefused(REPEAT, for_developer(reason, advice))
+
+
+def _skipped_at_pivot(memo: CallMemo, call: Entry) -> Entry | None:
+    """Find a lost effect that was not repeated before this call, if the call is the saga's pivot or comes after it.
+
+    Say a retried node sends an email before it has repeated its payment. If it then makes another payment, the run
+    has to be rolled back, but the email has passed the pivot.
+    """
+    if not call.skips:
+        return None
+    reaches_pivot = call.pivots or any(effect.pivots for effect in memo.effects())
+    if not reaches_pivot:
+        return None
+    return next((effect for effect in memo.lost_effects() if effect.identity in call.skips), None)
+
+
+def _reworded_by(memo: CallMemo, call: Entry) -> Entry | None:
+    """Find a lost effect that this call may repeat with other arguments: it has the same tool and outermost task."""
+    for effect in memo.lost_effects():
+        is_same_task = effect.position[:1] == call.position[:1]
+        if is_same_task and effect.tool == call.tool and effect.identity in call.skips:
+            return effect
+    return None
+
+
+def _was_made_for_same_job(memo: CallMemo, call: Entry) -> bool:
+    """Whether the same task has had an equal effect through another subagent with the same instructions.
+
+    Say a node runs a subagent, dislikes its answer, and runs it again without raising an error. The node may be trying
+    the job again, or may want it done twice. Nothing tells these two apart.
+    """
+    if not call.job:
+        return False
+    for effect in memo.effects():
+        is_equal = effect.tool == call.tool and effect.args == call.args and effect.job == call.job
+        if not is_equal or memo.counts_as_released(effect):
+            continue
+        if _are_in_different_children(call.position, effect.position):
+            return True
+    return False
+
+
+def _are_in_different_children(one: Position, other: Position) -> bool:
+    """Whether two tasks belong to different subgraphs or ``@task``s of one task."""
+    apart = first_difference(one, other)
+    if apart is None or one[0] != other[0]:
+        return False
+    own, theirs = apart
+    return own.graph != theirs.graph or own.graph == CALLED
