@@ -148,7 +148,7 @@ class StepCall:
 
     @contextmanager
     def entered(self) -> Generator[None]:
-        """Surround the caller's wait for ``run``: check that the call can be made, and record its outcome in the memo."""
+        """Surround the caller's wait for ``run``: check that the call can be made, and record its outcome."""
         entry = self._entry
         try:
             if not self._is_read:
