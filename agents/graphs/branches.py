@@ -4,6 +4,15 @@
 
 A thread forks when a run starts from an older checkpoint, as after an edited message or a regenerated answer. It also
 branches when two runs overlap: each writes its own line of checkpoints, and the one that writes last is the thread.
+
+Effects do not branch::
+
+    "Book Oslo"    booked Oslo, committed        the old branch
+    "Book Rome"    ...                           the user has edited the message
+
+The new branch has no message about Oslo, although that flight is booked. So ``Fork`` gives the branch a notice, or with
+``on_fork="undo"`` revokes the flight first. After overlapping runs, ``ThreadOfRun`` copies the messages of the other
+run to the thread.
 """
 
 from collections.abc import AsyncGenerator, Sequence
@@ -11,7 +20,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from itertools import dropwhile
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from langchain_core.messages import BaseMessage, HumanMessage, ToolMessage
 from langgraph.checkpoint.base import CheckpointTuple
@@ -23,7 +32,7 @@ from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.agents.calls.transaction import Finished, Transaction
 from countermand.agents.graphs.marks import Marks
-from countermand.agents.graphs.threads import MERGED, Origin, Thread, stamp_of
+from countermand.agents.graphs.threads import MERGED, Origin, Thread, stamp_of, without_repeats
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
@@ -42,8 +51,9 @@ from countermand.saga.policy.limits import Expense, SessionState
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
 
-_FIRST_PAGE, _LARGEST_PAGE = 16, 128
-"""Of checkpoints. Each is read with its whole state."""
+_FIRST_PAGE = 16
+_LARGEST_PAGE = 128
+"""How many checkpoints are read at once. Each comes with its whole state."""
 
 _Lost = Literal["none", "some", "all"]
 """How many of a saga's effects a branch does not know."""
@@ -52,6 +62,7 @@ _INTACT = {SagaState.OPEN, *LASTING}
 """The states of a saga of which nothing is being undone."""
 
 _FORKED = "the conversation went back to an earlier point"
+_OVERLAPPED = Cause(kind=CauseKind.NOT_COMMITTED, message="another run has ended after it")
 
 
 @dataclass
@@ -72,30 +83,54 @@ class Branches:
 async def branches(thread: Thread, caller: Caller, *, start: str | None, since: str | None = None) -> Branches:
     """Read a thread backwards, as seen from ``start``, or else from its newest checkpoint.
 
-    With ``since``, reading stops at that checkpoint. Without, it stops at once if the last run is on this branch.
+    The reader follows the parents of that checkpoint. Any other checkpoint that it passes is on another branch.
+
+    Args:
+        thread: The thread.
+        caller: Uses the checkpointer.
+        start: The id of the checkpoint whose branch is the own one.
+        since: Reading stops at this checkpoint. Without it, reading stops at once if the last run is on this branch.
     """
-    found, merged, ancestor, known_until = Branches(), set[object](), start, None
-    async with aclosing(_newest_first(thread, caller, 1 if since is None else _FIRST_PAGE)) as checkpoints:
+    found = Branches()
+    merged: set[object] = set()
+    # The next checkpoint of the own branch, and up to when that branch knows of the calls of its saga.
+    ancestor = start
+    known_until: datetime | None = None
+
+    first_page = 1 if since is None else _FIRST_PAGE
+    async with aclosing(_newest_first(thread, caller, first_page)) as checkpoints:
         async for saved in checkpoints:
-            id_, stamp = saved.checkpoint["id"], stamp_of(saved)
-            found.newest, ancestor = found.newest or id_, ancestor if found.newest or start else id_
+            # The ids of checkpoints sort by time.
+            checkpoint_id = saved.checkpoint["id"]
+            stamp = stamp_of(saved)
+            if not found.newest:
+                found.newest = checkpoint_id
+                ancestor = start or checkpoint_id
+
+            has_reached_since = since is not None and checkpoint_id <= since
             # Behind a checkpoint that was deleted, the branch's own past would look like another branch.
-            if (since is not None and id_ <= since) or (ancestor and id_ < ancestor):
+            has_passed_ancestor = ancestor and checkpoint_id < ancestor
+            if has_reached_since or has_passed_ancestor:
                 break
-            if id_ != ancestor:
+
+            if checkpoint_id != ancestor:
                 known_until = None
                 if stamp:
-                    found.others.setdefault(stamp.saga, id_)
+                    found.others.setdefault(stamp.saga, checkpoint_id)
                 continue
+
             ancestor = (saved.parent_config or {}).get("configurable", {}).get("checkpoint_id")
             merged.add(saved.metadata.get(MERGED))
             # An update of the newest checkpoint takes over the results of the tasks that have finished since.
             known_until = known_until or datetime.fromisoformat(saved.checkpoint["ts"])
-            if stamp:
-                if since is None and not found.others:
-                    break
-                found.own.setdefault(stamp.saga, known_until)
-                known_until = None
+            if stamp is None:
+                continue
+            if since is None and not found.others:
+                break
+            found.own.setdefault(stamp.saga, known_until)
+            known_until = None
+
+    # The own branch has the messages of a merged saga already.
     found.others = {saga_id: last for saga_id, last in found.others.items() if saga_id not in merged}
     return found
 
@@ -104,17 +139,35 @@ async def spent_on(
     thread: Thread, transaction: Transaction, caller: Caller, *, since: str, until: str | None = None
 ) -> dict[str, tuple[Expense, ...]]:
     """By saga, the spending of the runs that have written to any branch of a thread between two checkpoints."""
-    sagas: dict[str, None] = {}
+    saga_ids: list[str] = []
     async with aclosing(_newest_first(thread, caller, _FIRST_PAGE)) as checkpoints:
         async for saved in checkpoints:
-            if (id_ := saved.checkpoint["id"]) <= since:
+            checkpoint_id = saved.checkpoint["id"]
+            if checkpoint_id <= since:
                 break
-            if (stamp := stamp_of(saved)) and id_ <= (until or id_):
-                sagas[stamp.saga] = None
-    return {id_: progress.spent for id_ in sagas if (progress := await transaction.saga(id_).progress())}
+            stamp = stamp_of(saved)
+            is_too_new = until and checkpoint_id > until
+            if stamp and not is_too_new:
+                saga_ids.append(stamp.saga)
+
+    spent: dict[str, tuple[Expense, ...]] = {}
+    for saga_id in without_repeats(*saga_ids):
+        if progress := await transaction.saga(saga_id).progress():
+            spent[saga_id] = progress.spent
+    return spent
+
+
+def spent_by_others(by_saga: dict[str, tuple[Expense, ...]], own_saga: str) -> SessionState:
+    """Add up what ``spent_on`` has found, without the spending of one saga."""
+    spent: list[Expense] = []
+    for saga_id, expenses in by_saga.items():
+        if saga_id != own_saga:
+            spent += expenses
+    return SessionState(spent=tuple(spent))
 
 
 async def _newest_first(thread: Thread, caller: Caller, first_page: int) -> AsyncGenerator[CheckpointTuple]:
+    """Yield the checkpoints of all branches. Pages grow, since most readers stop after a few checkpoints."""
     whole = replace(thread, checkpoint_id=None).config
     before = None
     limit = first_page
@@ -128,18 +181,25 @@ async def _newest_first(thread: Thread, caller: Caller, first_page: int) -> Asyn
         limit = min(2 * limit, _LARGEST_PAGE)
 
 
+class _LeftSaga(NamedTuple):
+    """A saga that a fork leaves behind, and how many of its effects the new branch does not know."""
+
+    saga: SagaDetail
+    lost: _Lost
+
+
 @dataclass
 class Fork:
     """Ends the sagas that a run leaves behind on other branches.
 
     Attributes:
         origin: Where the run starts from.
-        undoes: Whether it revokes committed sagas.
-        principal: That of the run.
+        undoes: Whether committed sagas are revoked (``on_fork="undo"``).
+        principal: On whose behalf the run acts.
         starts_over: Whether the origin's own saga is undone, all of whose calls came after the origin.
-        undone: The sagas that it has rolled back or revoked.
-        notices: What remains, for the new branch; the oldest first.
-        tools: The tools of the irreversible calls among those.
+        undone: The sagas that the fork has rolled back or revoked.
+        notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
+        tools: The tools of the irreversible calls that remain.
     """
 
     transaction: Transaction
@@ -158,28 +218,43 @@ class Fork:
             CountermandError: Something can't be revoked as asked, or the run ``continues`` from calls that are undone.
                 Then nothing is revoked.
         """
+        left = await self._left_behind(found)
+        if self.undoes:
+            for saga, lost in left:
+                await self._check_can_undo(saga.as_report(), lost, continues=continues)
+
+        for saga, lost in left:
+            # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
+            has_ended_elsewhere = self._spans_runs and saga.id in found.others and not saga.running
+            if lost != "none" or has_ended_elsewhere:
+                await self._leave_saga(saga, lost)
+
+    async def _left_behind(self, found: Branches) -> list[_LeftSaga]:
+        """Read the sagas of the other branches, and the origin's own saga if that is being undone."""
         client = await self.transaction.engine.client()
-        left: list[tuple[SagaDetail, _Lost]] = []
-        for saga_id in dict.fromkeys([*found.others, *filter(self._is_origins, found.own)]):
+        of_origin = [saga_id for saga_id in found.own if self._is_origins(saga_id)]
+        left: list[_LeftSaga] = []
+        for saga_id in without_repeats(*found.others, *of_origin):
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
-                # Without checkpoints elsewhere, it belongs to this branch, also if its block has made later calls.
+                # Without checkpoints elsewhere, a saga belongs to this branch, also if its block has made later calls.
                 if saga_id in found.others or saga.state not in _INTACT:
-                    left.append((saga, await self._lost(saga_id, found)))
-        for saga, lost in left if self.undoes else ():
-            await self._check(saga.as_report(), lost, continues=continues)
-        # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
-        ended_later = {saga.id for saga, _ in left if self._spans_runs and saga.id in found.others and not saga.running}
-        left = [(saga, lost) for saga, lost in left if lost != "none" or saga.id in ended_later]
-        for saga, lost in left:
-            report = await self._undo(saga.as_report(), lost)
-            self.undone += [report] if report.state is not saga.state else []
-            is_undone = report.state not in _INTACT
-            # By default, a run that an operator has revoked is not replayed.
-            if is_undone and lost == "all" and self._is_origins(saga.id) and (self.undoes or report in self.undone):
-                self.starts_over = True
-            if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
-                await self._name(report)
+                    left.append(_LeftSaga(saga, await self._lost(saga_id, found)))
+        return left
+
+    async def _leave_saga(self, saga: SagaDetail, lost: _Lost) -> None:
+        """Undo a saga as far as the options allow, and prepare a notice of what remains."""
+        report = await self._undo(saga.as_report(), lost)
+        is_undone_by_fork = report.state is not saga.state
+        if is_undone_by_fork:
+            self.undone.append(report)
+
+        is_origin_undone = self._is_origins(saga.id) and lost == "all" and report.state not in _INTACT
+        # By default, a run that an operator has revoked is not replayed.
+        if is_origin_undone and (self.undoes or is_undone_by_fork):
+            self.starts_over = True
+        if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
+            await self._add_notice(report)
 
     @property
     def committed(self) -> list[str]:
@@ -190,31 +265,42 @@ class Fork:
         """Give the run the results and costs of the calls that stay committed: an edit must not reset the limits."""
         transaction = self.transaction
         for saga_id in self.committed:
-            if (progress := await transaction.saga(saga_id).progress()) and progress.ended:
-                transaction.earlier = transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
-                if progress.principal == self.principal and not self._spans_runs:
-                    transaction.memo.offer(progress, saga_id)
+            progress = await transaction.saga(saga_id).progress()
+            if progress is None or progress.ended is None:
+                continue
+            transaction.earlier = transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
+            if progress.principal == self.principal and not self._spans_runs:
+                transaction.memo.offer(progress, saga_id)
 
     @property
     def _spans_runs(self) -> bool:
+        """Whether the thread's sagas stay open over several messages (``keep_open``)."""
         return self.origin is not None and self.origin.stamp.may_stay_open
 
     def _is_origins(self, saga_id: str) -> bool:
+        """Whether a saga is that of the checkpoint from which the run starts."""
         return self.origin is not None and saga_id == self.origin.stamp.saga
 
     async def _lost(self, saga_id: str, found: Branches) -> _Lost:
-        if (known_until := found.own.get(saga_id)) is None:
+        """Return how many of a saga's effects came after the last checkpoint that the new branch has of that saga."""
+        known_until = found.own.get(saga_id)
+        if known_until is None:
             return "all"
-        if (progress := await self.transaction.saga(saga_id).progress()) is None:
-            # Only its history could tell.
+        progress = await self.transaction.saga(saga_id).progress()
+        if progress is None:
+            # Only the saga's history could tell, and Temporal has deleted that.
             return "some"
         effects = [entry for entry in CallMemo.of(progress).effects() if not entry.committed_in]
         later = [entry for entry in effects if entry.made > known_until]
-        return "all" if later == effects else "some" if later else "none"
+        if len(later) == len(effects):
+            return "all"
+        return "some" if later else "none"
 
-    async def _check(self, saga: SagaReport, lost: _Lost, *, continues: bool) -> None:
-        is_over = saga.state not in _INTACT and not can_go_forward(saga)
-        if continues and is_over and lost != "all" and self._is_origins(saga.id):
+    async def _check_can_undo(self, saga: SagaReport, lost: _Lost, *, continues: bool) -> None:
+        """Raise unless the fork can deal with a saga as ``on_fork="undo"`` promises. This comes before any undo."""
+        is_rolled_back = saga.state not in _INTACT and not can_go_forward(saga)
+        relies_on_its_calls = continues and self._is_origins(saga.id) and lost != "all"
+        if is_rolled_back and relies_on_its_calls:
             raise SagaRolledBack(saga)
         if saga.state not in LASTING or lost == "none":
             return
@@ -234,20 +320,26 @@ class Fork:
                 )
 
     async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:
+        """Roll an open saga back, or revoke a committed one if the fork undoes. Returns the saga's new report."""
         client = await self.transaction.engine.client()
         if report.state is SagaState.OPEN and not self._continues(report.id, lost):
             ended = await self.transaction.saga(report.id).end(Cause(kind=CauseKind.NOT_COMMITTED, message=_FORKED))
-            report = ended.report if ended else report
-        if report.state in LASTING and self.undoes and lost == "all" and await revocable(client, report.id):
+            if ended is not None:
+                report = ended.report
+        should_revoke = self.undoes and report.state in LASTING and lost == "all"
+        if should_revoke and await revocable(client, report.id):
             actor = f"customer:{self.principal.user or 'anonymous'}"
             return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED)
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
-        """Whether an open saga is left to the new run, which must then repeat the forgotten calls or be rolled back."""
-        return self._is_origins(saga_id) and not (self._spans_runs or (lost == "all" and self.undoes))
+        """Whether an open saga is left to the new run, which must then repeat the lost calls or be rolled back."""
+        if not self._is_origins(saga_id) or self._spans_runs:
+            return False
+        return not (self.undoes and lost == "all")
 
-    async def _name(self, report: SagaReport) -> None:
+    async def _add_notice(self, report: SagaReport) -> None:
+        """Prepare the message that tells the new branch what remains of a saga."""
         engine = self.transaction.engine
         remaining = await _in_effect(await engine.client(), report.id)
         self.tools.update(step.tool for step, effect in remaining if effect is Effect.IRREVERSIBLE)
@@ -263,8 +355,8 @@ class ThreadOfRun:
 
     Attributes:
         since: The thread's newest checkpoint before the run began.
-        marks: Say whether other runs may have overlapped with it.
-        fork: With which the run began.
+        marks: The thread's marks, which say whether other runs may have overlapped with this one.
+        fork: What the run has left behind when it began.
         run_id: As in ``Thread.append``.
     """
 
@@ -282,9 +374,7 @@ class ThreadOfRun:
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
         report = finished.report
-        # A notice would drop the tasks with which the run can be resumed, and the messages are true without it.
-        resumable = report is not None and finished.failure is not None and can_go_forward(report)
-        if report is not None and finished.notice and not (undid_nothing(report) or resumable or keeps_calls(report)):
+        if report is not None and _needs_notice(report, finished):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
         if not self.marks.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
@@ -301,51 +391,81 @@ class ThreadOfRun:
         found = await branches(self.thread, caller, start=None, since=self.since)
         if not found.others:
             return
-        head, origin = await self.thread.state(caller), await self.thread.origin(caller)
+        head = await self.thread.state(caller)
+        origin = await self.thread.origin(caller)
         if origin is None or (head.next and origin.stamp.saga != self.transaction.remote.id):
-            # That run is not over, and does this at its own end.
+            # The thread's newest run is another one that is not over, and does this at its own end.
             return
-        for saga_id, last in reversed(found.others.items()):
-            branch = replace(self.thread, checkpoint_id=last)
-            if saga_id == origin.stamp.saga or (other := await branch.origin(caller)) is None:
+
+        for saga_id, last_checkpoint in reversed(found.others.items()):
+            if saga_id == origin.stamp.saga:
+                continue
+            branch = replace(self.thread, checkpoint_id=last_checkpoint)
+            other = await branch.origin(caller)
+            if other is None:
                 continue
             if self.fork.undoes and other.stamp.run == origin.stamp.run:
                 # The same answer was regenerated twice at once, and the thread has only one of them.
                 fork = Fork(self.transaction, None, undoes=True, principal=self.fork.principal)
-                await fork.leave(Branches(others={saga_id: last}))
-            with suppress(SagaNotFound):
+                await fork.leave(Branches(others={saga_id: last_checkpoint}))
+            with suppress(SagaNotFound):  # That run had no step.
                 await self._take_over(saga_id, branch, caller)
 
     async def _take_over(self, saga_id: str, branch: Thread, caller: Caller) -> None:
-        engine, remote = self.transaction.engine, self.transaction.saga(saga_id)
-        report = (await read_saga(await engine.client(), saga_id)).as_report()
+        """Account for the saga of an overlapping run, whose checkpoints are no longer the thread's."""
+        saga = await read_saga(await self.transaction.engine.client(), saga_id)
+        report = saga.as_report()
         if report.state in LASTING:
             await self._merge(report, branch, caller)
-        elif report.state is SagaState.OPEN and (progress := await remote.progress()) and progress.paused:
-            # Its question is no longer on the thread, so nobody can resume it.
-            ended = await remote.end(Cause(kind=CauseKind.NOT_COMMITTED, message="another run has ended after it"))
-            if ended is not None and ended.report.state is not SagaState.COMMITTED:
-                notice = await notice_of(engine, ended.report, earlier=True)
-                await self.thread.tell(ended.report, notice, caller, run_id=self.run_id)
+        elif report.state is SagaState.OPEN:
+            await self._end_if_paused(saga_id, caller)
+
+    async def _end_if_paused(self, saga_id: str, caller: Caller) -> None:
+        """Roll back a saga that waits for an answer. Its question is not on the thread, so nobody can answer it."""
+        remote = self.transaction.saga(saga_id)
+        progress = await remote.progress()
+        if progress is None or not progress.paused:
+            return
+        ended = await remote.end(_OVERLAPPED)
+        if ended is not None and ended.report.state is not SagaState.COMMITTED:
+            notice = await notice_of(self.transaction.engine, ended.report, earlier=True)
+            await self.thread.tell(ended.report, notice, caller, run_id=self.run_id)
 
     async def _merge(self, saga: SagaReport, branch: Thread, caller: Caller) -> None:
+        """Append the messages of a committed saga's branch to the thread, so that its model knows of those effects."""
         known: list[Any] = await self.thread.messages(caller)
-        ids = {getattr(message, "id", None) for message in known} - {None}
+        known_ids = {getattr(message, "id", None) for message in known} - {None}
         theirs: list[Any] = await branch.messages(caller)
-        missing = [each for each in theirs if getattr(each, "id", None) not in ids and each not in known]
-        added: Sequence[BaseMessage] = [*dropwhile(lambda message: not isinstance(message, HumanMessage), missing)]
-        if missing and not added:
+        missing = [each for each in theirs if getattr(each, "id", None) not in known_ids and each not in known]
+        if not missing:
+            return
+
+        whole_turns = list(dropwhile(lambda message: not isinstance(message, HumanMessage), missing))
+        added: Sequence[BaseMessage]
+        if whole_turns:
+            # Providers reject a conversation in which a call has no answer.
+            open_calls = unanswered_calls(known)
+            answers = [ToolMessage("not run", tool_call_id=call_id, name=name) for call_id, name in open_calls.items()]
+            added = [*answers, *whole_turns]
+        else:
             # The newest run began in the middle of that one, whose answers can't follow their calls any more.
             effects = await _in_effect(await self.transaction.engine.client(), saga.id)
             added = closing_messages(known, saga, _still_in_effect(effects)) if effects else []
-        elif added:
-            calls = unanswered_calls(known).items()
-            added = [*(ToolMessage("not run", tool_call_id=id_, name=name) for id_, name in calls), *added]
         if added:
             await self.thread.append(added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
 
 
+def _needs_notice(report: SagaReport, finished: Finished) -> bool:
+    """Whether the end of a run's own saga makes the run's messages untrue."""
+    if not finished.notice or undid_nothing(report) or keeps_calls(report):
+        return False
+    # A notice would drop the tasks with which the run can be resumed, and the messages are true without it.
+    is_resumable = finished.failure is not None and can_go_forward(report)
+    return not is_resumable
+
+
 async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, Effect]]:
+    """Read the steps of a saga whose effects remain, each with its tool's kind of effect."""
     tools = await tools_for(client, saga_id)
     steps = [(step, tools.named(step.tool).effect) for step in await all_steps(client, saga_id)]
     return [(step, effect) for step, effect in steps if effect is not Effect.READ and step.in_effect]

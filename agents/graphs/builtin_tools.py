@@ -28,9 +28,6 @@ run_script: SagaTool = declare_typed(sandboxed.run_script)
 revoke_transaction: SagaTool = declare_typed(toolset.revoke_transaction)
 
 
-# The built-in tools that run a model's scripts, as tools of any graph.
-
-
 def plan_script_tool(*tools: SagaTool) -> SagaTool:
     """Return the tool ``run_plan_script``, with which a model makes many calls by one Python script.
 
@@ -60,12 +57,14 @@ def plan_script_tool(*tools: SagaTool) -> SagaTool:
 
 
 def _transaction() -> Transaction:
-    if not isinstance(scope := current_scope(), CallScope):
+    scope = current_scope()
+    if not isinstance(scope, CallScope):
         raise NoTransaction(commit_transaction.name)
     return scope.transaction
 
 
 def _save(transaction: Transaction) -> None:
+    """Send the model's decision to the saga now. After a crash, the tool's node would not run again."""
     SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
 
 
@@ -95,7 +94,9 @@ def abort_transaction(reason: str) -> str:
     return "It is undone when you have answered. Call no more tools."
 
 
-commit_transaction.metadata = abort_transaction.metadata = {DECLARED: Effect.READ.value}
+# Otherwise a rollback would name them as undeclared tools.
+commit_transaction.metadata = {DECLARED: Effect.READ.value}
+abort_transaction.metadata = {DECLARED: Effect.READ.value}
 
 
 class _OpenState(AgentState[Any]):
@@ -121,6 +122,7 @@ class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
     def before_model(self, state: Any, runtime: Runtime[Any]) -> dict[str, Any] | None:
         """Move the messages that came while a call was pending behind its answer, as model providers require."""
         ordered: list[BaseMessage] = []
+        # Where the next answer to the last calls belongs; 0 until a message has calls.
         next_answer = 0
         for message in state["messages"]:
             if isinstance(message, ToolMessage) and next_answer:
@@ -128,8 +130,11 @@ class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
                 next_answer += 1
             else:
                 ordered.append(message)
-                next_answer = len(ordered) if isinstance(message, AIMessage) and message.tool_calls else next_answer
-        return None if ordered == state["messages"] else {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), *ordered]}
+                if isinstance(message, AIMessage) and message.tool_calls:
+                    next_answer = len(ordered)
+        if ordered == state["messages"]:
+            return None
+        return {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), *ordered]}
 
     @override
     def after_agent(self, state: Any, runtime: Runtime[Any]) -> dict[str, Any]:
@@ -138,9 +143,8 @@ class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
 
 def takes_while_pending(graph: Graph, given: object) -> bool:
     """Whether new input can join an interrupted run. It must not bypass a ``before_agent`` hook, such as a filter."""
-    return (
-        f"{KeepOpenMiddleware.__name__}.before_model" in graph.nodes
-        and not any(node.endswith(".before_agent") for node in graph.nodes)
-        and isinstance(given, dict)
-        and given.keys() == {"messages"}
-    )
+    # Only the middleware puts the message behind the answer of the pending call.
+    has_middleware = f"{KeepOpenMiddleware.__name__}.before_model" in graph.nodes
+    has_input_hook = any(node.endswith(".before_agent") for node in graph.nodes)
+    has_only_messages = isinstance(given, dict) and given.keys() == {"messages"}
+    return has_middleware and has_only_messages and not has_input_hook

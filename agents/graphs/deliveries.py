@@ -1,6 +1,15 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
-"""A run as one delivery of a request: whether it is a repeat, and the result that its saga keeps for repeats."""
+"""Lets a request take effect once, however often it is delivered.
+
+A client that gets no reply sends its request again. Each run is one *delivery*, and the ``idempotency_key`` in its
+config says which request it delivers::
+
+    invoke("Book Oslo", key="k1")    the graph runs; its saga commits, and keeps the run's result
+    invoke("Book Oslo", key="k1")    the graph does not run; the caller gets the kept result
+
+An answer to an interrupt can be delivered twice, too. Its second delivery must not answer the next question.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -20,7 +29,8 @@ from countermand.agents.calls.notices import last_turn
 from countermand.agents.calls.repeats import FirstOutcome, first_outcome
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.branches import branches
-from countermand.agents.graphs.threads import Origin, Stamp, Thread, is_open, is_over
+from countermand.agents.graphs.last_saga import is_open, is_over
+from countermand.agents.graphs.threads import Origin, Stamp, Thread
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.ids import REQUEST
@@ -31,7 +41,7 @@ from countermand.saga.requests import Request, check_key
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_json, as_plain
 
 _MAX_BYTES = 250_000
-"""Of a kept result. It travels with the commit, and is written into the saga's record."""
+"""The largest result that is kept. A result travels with the commit, and is written into the saga's record."""
 
 _HIDDEN = "**********"
 """How pydantic shows the value of a secret."""
@@ -62,50 +72,77 @@ class Delivery:
     Attributes:
         key: The idempotency key in the run's config.
         resumed_by: If the run is an answer, the names by which its repeat is recognized.
+        undoes: Whether a fork revokes the sagas that it leaves behind (``on_fork="undo"``).
     """
 
     def __init__(self, transaction: Transaction, thread: Thread | None, start: Start, *, undoes: bool) -> None:
         key = configured(start.graph, start.config, "idempotency_key")
         self.key = None if key is None else check_key(key)
         self.resumed_by: list[str] = []
-        self._transaction, self._thread, self._start, self._undoes = transaction, thread, start, undoes
+        self.undoes = undoes
+        self._transaction = transaction
+        self._thread = thread
+        self._start = start
 
     async def principal(self, caller: Caller) -> Principal:
         """Return the principal for whom the run acts."""
-        source, start = self._transaction.options.principal, self._start
+        source = self._transaction.options.principal
         if callable(source):
+            # The function is the application's, and may read its context variables.
+            start = self._start
             return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
         return source or self._transaction.remote.start.principal
 
     async def first_result(self, origin: Origin | None, caller: Caller) -> Result | None:
-        """The result of the first delivery; None if this is the first, which starts the saga of its key."""
-        transaction, thread, given, request = self._transaction, self._thread, self._start.input, None
-        if self.key is not None:
-            # The checkpoint says which answer a run without input regenerates.
-            asked = thread.checkpoint_id if given is None and thread else given
-            content = await caller.call(_content_of, None, self._start.graph, asked)
-            request = Request(self.key, transaction.engine.task_queue, await self.principal(caller), content)
+        """Return the result of the first delivery; None if this run is the first, and has begun the saga of its key."""
+        transaction = self._transaction
+        thread = self._thread
+        request = await self._request(caller)
         if thread and origin and await self._resumes(thread, origin.stamp, request, caller):
             await self._resume_once(thread, origin.stamp, request, caller)
         elif request is not None:
             await transaction.claim(request, caller)
-        return transaction.first and await self._result_of(transaction.first, caller)
+
+        if transaction.first is None:
+            return None
+        return await self._result_of(transaction.first, caller)
 
     async def keep(self, output: Any, caller: Caller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.
 
         The saga's id shows that, since the run that resumes a request need not pass its key again.
         """
-        if self._transaction.remote.id.startswith(REQUEST):
-            state, thread_id = _as_state(output, self._start.output_keys), self._thread and self._thread.id
-            self._transaction.answer = await caller.call(self._start.results.kept, None, state, thread_id)
+        if not self._transaction.remote.id.startswith(REQUEST):
+            return
+        state = _as_state(output, self._start.output_keys)
+        self._transaction.answer = await caller.call(self._start.results.kept, None, state, self._thread_id)
+
+    @property
+    def _thread_id(self) -> str | None:
+        return self._thread.id if self._thread else None
+
+    async def _request(self, caller: Caller) -> Request | None:
+        """Describe the request that the run delivers; None if it has no key."""
+        if self.key is None:
+            return None
+        asked = self._start.input
+        if asked is None and self._thread:
+            # The checkpoint says which answer a run without input regenerates.
+            asked = self._thread.checkpoint_id
+        content = await caller.call(_content_of, None, self._start.graph, asked)
+        return Request(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
 
     async def _resumes(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> bool:
         """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
-        transaction, given = self._transaction, self._start.input
-        if (is_answer := getattr(given, "resume", None) is not None) or request is None:
-            return is_answer
+        transaction = self._transaction
+        given = self._start.input
+        answers_interrupt = getattr(given, "resume", None) is not None
+        if answers_interrupt:
+            return True
+        if request is None:
+            return False
         if given is None:
+            # A run from an older checkpoint, with a new key, asks for another answer.
             regenerates = thread.checkpoint_id and not stamp.saga.startswith(request.name)
             return not (regenerates and await is_over(transaction, stamp))
         if isinstance(given, Command):
@@ -114,40 +151,67 @@ class Delivery:
 
     async def _resume_once(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> None:
         """Detect an answer that was delivered before: it must neither answer the next question, nor fork the thread."""
-        transaction, given = self._transaction, self._start.input
-        if given is None:
+        transaction = self._transaction
+        if self._start.input is None:
             return
+        names = await self._name_answer(thread, stamp, request, caller)
+        if not names:
+            return
+
+        earlier_answers = set(stamp.resumed_by)
+        remote = transaction.saga(stamp.saga)
+        progress = await remote.progress()
+        if progress is not None:
+            # The saga has the names too, since a task can ask again without writing a checkpoint.
+            earlier_answers.update(CallMemo.of(progress).resumed_by)
+        if earlier_answers.isdisjoint(names):
+            return
+
+        first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
+        transaction.first = FirstOutcome(names[0], first.report if first else None, {}, [])
+
+    async def _name_answer(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> list[str]:
+        """Set ``resumed_by``, and return those of its names that would show this delivery to be a repeat."""
+        names: list[str] = []
         # The key of the run's own request names no answer.
-        names = [request.name] if request and not stamp.saga.startswith(request.name) else []
-        self.resumed_by += names
-        if thread.checkpoint_id and self._undoes:
-            name = await caller.call(_content_of, None, self._start.graph, [thread.checkpoint_id, given])
+        if request and not stamp.saga.startswith(request.name):
+            self.resumed_by.append(request.name)
+            names.append(request.name)
+
+        if thread.checkpoint_id and self.undoes:
+            # A second delivery would fork at that checkpoint and revoke the first, so the answer's words name it too.
+            answer_at_checkpoint = [thread.checkpoint_id, self._start.input]
+            name = await caller.call(_content_of, None, self._start.graph, answer_at_checkpoint)
             self.resumed_by.append(name)
             # At the newest checkpoint, the same words may answer a task's next question.
-            names += [name] if (await branches(thread, caller, start=thread.start)).others else []
-        remote = transaction.saga(stamp.saga)
-        # The saga has them too, since a task can ask again without writing a checkpoint.
-        progress = await remote.progress() if names else None
-        if not {*stamp.resumed_by, *(CallMemo.of(progress).resumed_by if progress else ())}.isdisjoint(names):
-            first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
-            transaction.first = FirstOutcome(names[0], first and first.report, {}, [])
+            found = await branches(thread, caller, start=thread.start)
+            if found.others:
+                names.append(name)
+        return names
 
     async def _result_of(self, first: FirstOutcome, caller: Caller) -> Result:
-        """Read the first delivery's result from its saga, or else from its thread."""
-        thread, report = self._thread and replace(self._thread, checkpoint_id=None), first.report
+        """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
         if first.answer:
-            return Result(await caller.call(self._start.results.restored, None, first.answer, thread and thread.id))
-        origin = await thread.origin(caller) if thread else None
-        if thread and origin and (report is None or report.id in {origin.stamp.saga, origin.stamp.finishes}):
-            state = await thread.state(caller)
-            return Result(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
+            return Result(await caller.call(self._start.results.restored, None, first.answer, self._thread_id))
+
+        saga_id = first.report.id if first.report else None
+        if self._thread is not None:
+            head = replace(self._thread, checkpoint_id=None)
+            origin = await head.origin(caller)
+            # The thread's state is that result only if no other request has run since.
+            if origin and saga_id in {None, origin.stamp.saga, origin.stamp.finishes}:
+                state = await head.state(caller)
+                return Result(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
+
         why = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
-        raise CountermandError(f"the request was not repeated: its saga {report and report.id} {why}")
+        raise CountermandError(f"the request was not repeated: its saga {saga_id} {why}")
 
 
 def _as_state(output: Any, keys: str | Sequence[str]) -> dict[str, Any]:  # noqa: ANN401
     """An output by its keys. For a single key, as that of an ``@entrypoint``, LangGraph gives the bare value."""
-    return {keys: output} if isinstance(keys, str) else {**(output or {})}
+    if isinstance(keys, str):
+        return {keys: output}
+    return {**(output or {})}
 
 
 def _content_of(graph: Graph, given: object) -> str:
@@ -157,7 +221,9 @@ def _content_of(graph: Graph, given: object) -> str:
 
 
 def _without_ids(value: object, name: object = None) -> object:
+    """Convert an input to plain data without the ids of its messages. ``name`` is the key that holds the value."""
     if name == "messages":
+        # A message may be given as a text, a dict or an object, and is the same in each form.
         with suppress(ValueError, NotImplementedError):
             value = convert_to_messages(cast("Any", value if isinstance(value, list) else [value]))
     match value:
@@ -176,6 +242,7 @@ def _without_ids(value: object, name: object = None) -> object:
 
 
 def _sorted(value: JsonValue) -> object:
+    """Sort the keys of all objects, so that their order does not change a digest."""
     if isinstance(value, dict):
         return {name: _sorted(value[name]) for name in sorted(value)}
     return [*map(_sorted, value)] if isinstance(value, list) else value
@@ -195,7 +262,8 @@ class KeptResults:
             kept = {name: self._of(name).record(value).model_dump(mode="json") for name, value in state.items()}
             if json_bytes({**kept}) <= _MAX_BYTES:
                 return {"state": {**kept}, "thread": thread}
-            if not (isinstance(messages := state.get("messages"), list) and len(messages) > 1):
+            messages = state.get("messages")
+            if not isinstance(messages, list) or len(messages) <= 1:
                 return {}
             state["messages"] = messages[len(messages) // 2 :]
 
@@ -203,7 +271,8 @@ class KeptResults:
         """The state that was ``kept``. Another thread does not get the earlier turns of the first one."""
         kept: Any = answer["state"]
         state = {name: self._restored(name, ExternalResult.model_validate(value)) for name, value in kept.items()}
-        if thread != answer["thread"] and isinstance(messages := state.get("messages"), list):
+        messages = state.get("messages")
+        if thread != answer["thread"] and isinstance(messages, list):
             state["messages"] = messages[last_turn(messages) :]
         return state
 
@@ -215,13 +284,15 @@ class KeptResults:
             return as_plain(recorded)
 
     def _of(self, name: str) -> AnyResults:
+        """Return the converter for a field of the state, which knows the classes that the field is declared with."""
         if name not in self._results:
-            channel = self._graph.channels.get(name)
-            self._results[name] = AnyResults(Any if name == "messages" else getattr(channel, "ValueType", Any))
+            declared = getattr(self._graph.channels.get(name), "ValueType", Any)
+            self._results[name] = AnyResults(Any if name == "messages" else declared)
         return self._results[name]
 
 
 def _without_secrets(value: object, name: str) -> object:
+    """Mask the secrets in a field of the state. A value without any is returned as it is, and so keeps its class."""
     if isinstance(value, list):
         return [_without_secrets(item, name) for item in value]
     plain: Any = as_json(message_to_dict(value) if isinstance(value, BaseMessage) else value)

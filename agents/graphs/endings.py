@@ -40,13 +40,13 @@ class GraphRun:
 
     Attributes:
         parent: The position of the task that runs it.
-        name: Its name in positions; the same when it is run again.
+        name: The graph's name in positions, which stays the same when the graph is run again.
         path: The names of the nodes and tools that lead to it.
         resumable: Whether its tasks can be interrupted.
         interrupted: Whether a task has asked a question, or a breakpoint was reached.
-        stopped: Whether it has ended at that interrupt.
-        last_answer: The last answer that a model has given in it.
-        messages: Those of its state, as its last task has got them.
+        stopped: Whether the graph has ended at that interrupt.
+        last_answer: The last answer that a model has given in the graph.
+        messages: The messages of its state, as its last task has got them.
         step: Its current superstep.
         may_continue: Whether its refusals are left to its agent.
     """
@@ -79,7 +79,7 @@ class _OpenCall:
 
     Attributes:
         speaker: None if only a graph's state has shown the call.
-        progress: How far it has got, if its tool has no effect. The memo knows that of any other call.
+        progress: How far the call has got, if its tool has no effect. The memo knows that of any other call.
     """
 
     call: ToolCall
@@ -112,37 +112,51 @@ class Endings:
         self._stopped_graphs: list[GraphRun] = []
 
     def model_asked(self, speaker: Speaker, prompt: Sequence[object]) -> None:
-        """Note a prompt. It may have messages that no state has."""
+        """Note a prompt, which may have messages that no state has.
+
+        Say a subagent has stopped early after it booked a flight, so that the booking is released. If its parent runs
+        it again with the booking's result in the prompt, the subagent knows of the flight, and need not repeat it.
+        """
         graph = speaker.graph
         self.read(prompt, graph, graph.step)
         if graph.last_answer is not None:
+            # Only the first prompt of a graph shows with what it was started.
             return
         results = {message.tool_call_id for message in prompt if isinstance(message, ToolMessage)}
         for stopped in self._stopped_graphs:
             is_same_work = graph.path[: len(stopped.path)] == stopped.path
             effects = self._memo.effects_within(stopped.parent, stopped.name)
             if is_same_work and all(results.intersection(entry.call_ids) for entry in effects):
-                # The agent is asked again with its earlier results, so it has no reason to repeat those calls.
                 self._memo.set_failed(stopped.parent, stopped.name, failed=False)
 
     def model_answered(self, speaker: Speaker, answer: AIMessage) -> None:
         """Note an answer, which takes the place of its agent's earlier ones."""
         speaker.answers.append(answer)
         speaker.graph.last_answer = answer
-        self._memo.unfinished.take_up(speaker.agent, speaker.position)
+        unfinished = self._memo.unfinished
+        unfinished.take_up(speaker.agent, speaker.position)
+        # The model has seen how its earlier reads have ended. A call with an effect stays open until it is made.
         for key, earlier in self._open.copy().items():
-            if earlier.speaker and earlier.speaker.agent == speaker.agent and not self._has_effect(earlier):
+            is_same_agent = earlier.speaker is not None and earlier.speaker.agent == speaker.agent
+            if is_same_agent and not self._has_effect(earlier.call, earlier.graph):
                 self._close(key)
+
         calls_tools = any(self._is_tool(speaker.agent, call["name"]) for call in answer.tool_calls)
-        self._memo.unfinished.set_midway(speaker.agent, midway=calls_tools)
+        unfinished.set_midway(speaker.agent, midway=calls_tools)
+        needed_tools: list[str] = []
         for call in answer.tool_calls:
-            self._open[call["name"], call["id"]] = _OpenCall(call, speaker.graph, speaker)
-            if not self._tools.is_known(call["name"]):
-                self._memo.unfinished.add_unknown_name(call["name"])
-        with_effect = (call["name"] for call in answer.tool_calls if self._has_effect(_OpenCall(call, speaker.graph)))
-        self._memo.unfinished.set_asked(speaker.agent, filter(self._transaction.is_shared, with_effect))
+            name = call["name"]
+            self._open[name, call["id"]] = _OpenCall(call, speaker.graph, speaker)
+            if not self._tools.is_known(name):
+                unfinished.add_unknown_name(name)
+            if self._has_effect(call, speaker.graph) and self._transaction.is_shared(name):
+                needed_tools.append(name)
+        unfinished.set_asked(speaker.agent, needed_tools)
+
         if reason := why_incomplete(answer):
-            self._stop(speaker, reason, may_be_retried=bool(answer.tool_calls or answer.invalid_tool_calls))
+            # The calls of a cut-off answer are refused, and the model is then asked again.
+            has_calls = bool(answer.tool_calls or answer.invalid_tool_calls)
+            self._stop(speaker, reason, may_be_retried=has_calls)
 
     def model_failed(self, speaker: Speaker, error: BaseException) -> None:
         """Note a failed model call. A middleware or the node may make an answer of the error."""
@@ -175,28 +189,30 @@ class Endings:
         A limit, a reviewer or the application may answer in its place.
 
         Args:
-            messages: A state's or a prompt's. Only the model's last calls and their answers are read.
-            graph: The graph that has them.
+            messages: The messages of a state or a prompt. Only the model's last calls and their answers are read.
+            graph: The graph that has those messages.
             step: The superstep that has got them.
         """
-        answers = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(messages))]
+        answers = list(takewhile(lambda message: isinstance(message, ToolMessage), reversed(messages)))
         asking = messages[-len(answers) - 1] if len(messages) > len(answers) else None
         if not isinstance(asking, AIMessage):
             return
+
         by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
         for call in asking.tool_calls:
             key = (call["name"], call["id"])
             answer = by_id.get(call["id"] or "")
             if answer is None:
                 self._open.setdefault(key, _OpenCall(call, graph))
-                continue
-            if not (self._has_effect(_OpenCall(call, graph)) or self._may_be_removed(call, answer)):
+            elif self._has_effect(call, graph) or self._may_be_removed(call, answer):
+                # The answers that new input brings along are those of earlier sagas.
+                is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
+                if is_of_this_saga:
+                    # The memo ignores this if the call has reached its tool.
+                    self._refuse(call, graph, step - 1, f"{answer.text:.200}")
+                self._close(key)
+            else:
                 self._note_answer(answer)
-                continue
-            # The answers that new input brings along are those of earlier sagas.
-            if key in self._open or (self.continues and key not in self._closed):
-                self._refuse(call, graph, step - 1, f"{answer.text:.200}")
-            self._close(key)
 
     def graph_ended(self, graph: GraphRun, *, failed: bool) -> None:
         """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""
@@ -207,22 +223,27 @@ class Endings:
         if not failed:
             self._stopped_graphs.append(graph)
             self._memo.graph_stopped(graph.parent, graph.name)
+        # Another run of the graph counts as a retry if it follows an error, or if it has to repeat this run's effects.
         if failed or self._memo.effects_within(graph.parent, graph.name):
             unfinished.allow_retry(graph.parent, graph.name)
 
     def run_ended(self) -> None:
         """Account for the calls that are still open. Until now, another node or an outer graph could make them."""
         for left in self._open.copy().values():
-            name = left.call["name"]
-            if self._has_effect(left):
-                if not self._memo.has_succeeded(name, self._arguments(left.call, left.graph)):
-                    self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
-            elif left.speaker is None:
-                continue
-            elif left.progress == "failed":
-                self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
-            elif left.progress == "asked" and self._is_tool(left.speaker.agent, name):
-                self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
+            if not self._has_effect(left.call, left.graph):
+                self._stop_for_open_read(left)
+            elif not self._memo.has_succeeded(left.call["name"], self._arguments(left.call, left.graph)):
+                self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
+
+    def _stop_for_open_read(self, left: _OpenCall) -> None:
+        """Count an agent as stopped if it has not got the result of its last call, whose tool has no effect."""
+        name = left.call["name"]
+        if left.speaker is None:
+            return
+        if left.progress == "failed":
+            self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
+        elif left.progress == "asked" and self._is_tool(left.speaker.agent, name):
+            self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
 
     def _may_be_removed(self, call: ToolCall, answer: ToolMessage) -> bool:
         """Whether a call may be one of a tool that a release has removed, rather than of a name that a model made up.
@@ -240,6 +261,7 @@ class Endings:
                 self._note_served(left)
 
     def _note_served(self, left: _OpenCall) -> None:
+        """Note that a call was answered, so that its agent's later calls of that name expect an answer too."""
         if left.speaker is not None:
             self._served.add((left.speaker.agent, left.call["name"]))
 
@@ -263,17 +285,20 @@ class Endings:
         return ""
 
     def _stop(self, speaker: Speaker, reason: str, *, may_be_retried: bool = False) -> None:
+        """Record that an agent has ended early, unless ``may_end_early`` says that no work is left undone then."""
         path = speaker.agent.path
         # A middleware's name may have brackets, which a pattern would take for a set of characters.
         if any(path == declared or fnmatchcase(path, declared) for declared in self._may_end_early):
+            # Its open reads would count as another early end. A call with an effect still has to be made.
             for key, left in self._open.copy().items():
-                if left.graph is speaker.graph and not self._has_effect(left):
+                if left.graph is speaker.graph and not self._has_effect(left.call, left.graph):
                     self._close(key)
             return
         stop = Stop(agent=speaker.agent, position=speaker.position, reason=reason, may_be_retried=may_be_retried)
         self._memo.unfinished.stop(stop)
 
     def _refuse(self, call: ToolCall, graph: GraphRun, step: int, why: str) -> None:
+        """Record a refusal for a call that no task has made, and that so has no position of its own."""
         self._memo.add_blocked(
             (*graph.parent, Level(graph.name, step, "blocked")),
             namesakes.current_name(call["name"]),
@@ -288,12 +313,13 @@ class Endings:
         self._closed.add(key)
 
     def _arguments(self, call: ToolCall, graph: GraphRun) -> JsonObject:
+        """Return a call's arguments in the form by which the memo compares calls."""
         args: JsonObject = to_jsonable_python(call["args"], fallback=str)
         declared = self._tools.declarations(call["name"], in_subgraph=bool(graph.parent))
         return without_defaults(declared[0], args) if len(declared) == 1 else args
 
-    def _has_effect(self, left: _OpenCall) -> bool:
-        return self._tools.has_effect(left.call["name"], in_subgraph=bool(left.graph.parent))
+    def _has_effect(self, call: ToolCall, graph: GraphRun) -> bool:
+        return self._tools.has_effect(call["name"], in_subgraph=bool(graph.parent))
 
     def _is_tool(self, agent: Agent, name: str) -> bool:
         """Whether an agent's call expects an answer. A structured response, or a signal to stop, is a call too."""
@@ -322,6 +348,7 @@ def _tool_messages_in(update: Mapping[str, object]) -> Iterator[ToolMessage]:
 
 
 def _last_answer_in(update: Mapping[str, Any]) -> AIMessage | None:
+    """Return the last message of an update, if that is a model's. An update may have one message, or a list."""
     messages = update.get("messages")
     last = messages[-1] if isinstance(messages, list) and messages else messages
     return last if isinstance(last, AIMessage) else None

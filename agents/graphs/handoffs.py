@@ -77,6 +77,7 @@ def next_agent(state: SharedState) -> str:
         state: The graph's state.
     """
     last = state["messages"][-1]
-    if isinstance(last, ToolMessage) and last.status == "success" and (last.name or "").startswith(_TRANSFER):
-        return (last.name or "").removeprefix(_TRANSFER)
-    return END
+    if not isinstance(last, ToolMessage) or last.status != "success":
+        return END
+    name = last.name or ""
+    return name.removeprefix(_TRANSFER) if name.startswith(_TRANSFER) else END

@@ -80,7 +80,8 @@ class KeptReads:
                 self._transaction.fail(problem)
 
     async def _put(self, namespace: str, checkpoint: Checkpoint, caller: Caller) -> None:
-        saver, versions = self._thread.saver, checkpoint["channel_versions"]
+        saver = self._thread.saver
+        versions = checkpoint["channel_versions"]
         await caller.call(saver.put, saver.aput, self._at(namespace), checkpoint, {"step": -1}, versions)
 
     def _at(self, namespace: str) -> RunnableConfig:

@@ -38,7 +38,9 @@ class MalformedCalls:
     def __init__(self, scope: CallScope) -> None:
         self._scope = scope
         self._tools = scope.transaction.graph_tools
+        # The calls that must not run, as their model has written them.
         self._incomplete: list[ToolCall] = []
+        # The ids of the calls that a stream has delivered twice, and of those among them whose first copy has run.
         self._doubled: set[str] = set()
         self._made_once: set[str] = set()
 
@@ -49,18 +51,19 @@ class MalformedCalls:
 
         Args:
             answer: As the provider's client has returned it.
-            chunks: Those of its stream that have parts of calls.
+            chunks: The chunks of the answer's stream that have parts of calls.
             reason_expected: Whether an answer without a finish reason has broken off.
 
         Returns:
             The tool and the former arguments of each call that must not run.
         """
-        self._forget(answer.tool_calls)
+        self._allow_again(answer.tool_calls)
         finish = finish_of(answer, reason_expected=reason_expected)
         if not finish.is_partial and not all(map(_is_complete, _guessed_texts(answer, chunks))):
             finish = Finish.BROKEN_OFF
         if finish.is_partial:
             if not finish_of(answer, reason_expected=False).is_partial:
+                # The answer looks complete. Whoever reads it later has neither its chunks nor ``reason_expected``.
                 answer.response_metadata["finish_reason"] = FINISH_REASONS[finish]
             return self._disarm(answer, FINISH_DESCRIPTIONS[finish])
         if any(call["id"] and self._tools.is_known(call["name"] or "") for call in answer.invalid_tool_calls):
@@ -84,20 +87,19 @@ class MalformedCalls:
         if _CUT_OFF in args or any(_is_same(call, name, args, call_id) for call in self._incomplete):
             if self._tools.has_effect(name, in_subgraph=True):
                 why = _NOT_JSON if args.get(_CUT_OFF) == _NOT_JSON else "the model did not finish writing this call"
-                (current_scope() or self._scope).note_invalid(name, call_id, why)
+                scope = current_scope() or self._scope
+                scope.note_invalid(name, call_id, why)
             _reject(name, _AGAIN)
         if call_id in self._made_once:
             _reject(name, "this call is a copy of another with the same id, and was not run")
         if call_id in self._doubled:
             self._made_once.add(call_id)
 
-    def _forget(self, made_again: Sequence[ToolCall]) -> None:
+    def _allow_again(self, made_again: Sequence[ToolCall]) -> None:
         """Let calls run that a later answer has made again. A model may reuse the id, or arrive at the same values."""
         for again in made_again:
             self._incomplete = [
-                call
-                for call in self._incomplete
-                if call["id"] != again["id"] and (call["name"], call["args"]) != (again["name"], again["args"])
+                call for call in self._incomplete if call["id"] != again["id"] and not _are_equal(call, again)
             ]
             self._doubled.discard(again["id"] or "")
             self._made_once.discard(again["id"] or "")
@@ -119,6 +121,7 @@ class MalformedCalls:
         return [(str(call["name"]), call["args"]) for call in calls]
 
     def _drop_copies(self, answer: AIMessage) -> None:
+        """Keep only the first of the calls that are the same in everything, including their id."""
         kept: list[ToolCall] = []
         for call in answer.tool_calls:
             if not (call["id"] and call in kept):
@@ -129,17 +132,20 @@ class MalformedCalls:
         answer.tool_calls = kept
 
     def _warn_of_equal_calls(self, calls: Sequence[ToolCall]) -> None:
+        """Warn of equal calls with different ids. The user may really want two tickets, so both are made."""
         with_effect = [call for call in calls if self._tools.has_effect(call["name"], in_subgraph=True)]
-        pairs = combinations(with_effect, 2)
-        for name in {
-            one["name"] for one, other in pairs if (one["name"], one["args"]) == (other["name"], other["args"])
-        }:
+        repeated = {one["name"] for one, other in combinations(with_effect, 2) if _are_equal(one, other)}
+        for name in repeated:
             if not any(tool.once_per for tool in self._tools.declarations(name, in_subgraph=False)):
                 logger.warning(
                     "a model has asked for %s twice with the same arguments, and both calls are made: if such calls "
                     "are one action, declare once_per= for the tool",
                     name,
                 )
+
+
+def _are_equal(one: ToolCall, other: ToolCall) -> bool:
+    return one["name"] == other["name"] and one["args"] == other["args"]
 
 
 def _is_same(call: ToolCall, name: str, args: Mapping[str, object], call_id: str | None) -> bool:
@@ -163,6 +169,7 @@ def _guessed_texts(answer: AIMessage, chunks: Sequence[AIMessageChunk]) -> list[
                 sent.append((call_id, text))
             case _:
                 pass
+    # LangChain has not guessed the arguments of a call that it lists as invalid.
     invalid = {call["id"] for call in answer.invalid_tool_calls} - {call["id"] for call in answer.tool_calls}
     # A call without arguments may have no text at all.
     return [text for call_id, text in sent if text and call_id not in invalid]
@@ -178,5 +185,6 @@ def _is_complete(text: str) -> bool:
 
 
 def _reject(name: str, why: str) -> NoReturn:
+    """Raise the one kind of error that a ``ToolNode`` gives to the model by default, instead of ending the run."""
     problem = PydanticCustomError("cut_off", "{why}", {"why": why})
     raise ValidationError.from_exception_data(name, [{"type": problem, "loc": (_CUT_OFF,), "input": None}])

@@ -48,6 +48,7 @@ class Marks:
         self.was_alone = False
         self._thread = thread
         self._at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": _NAMESPACE}}
+        # The id of the newest mark when the run began; None if earlier marks may concern the run too.
         self._at_begin: str | None = None
         # Until the thread has a mark: the thread or task of the run, which can use its checkpointer.
         self._writer: Caller | None = None
@@ -80,6 +81,7 @@ class Marks:
         if not caller.blocks(writer):
             await asyncio.wait([self._writing], timeout=_BLOCKED_AFTER)
         if self._writing.done():
+            # This raises if the mark was not written, so that no saga begins on a thread that would not find it.
             self._writing.result()
 
     async def run_ends(self, caller: Caller, *, leaves_mark: bool) -> None:

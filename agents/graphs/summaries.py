@@ -7,7 +7,7 @@ from typing import Any
 from langchain.agents.middleware import AgentMiddleware, SummarizationMiddleware
 from langchain.agents.middleware.types import ExtendedModelResponse, ModelRequest, ModelResponse
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AnyMessage, RemoveMessage, ToolMessage
+from langchain_core.messages import AnyMessage, BaseMessage, RemoveMessage, ToolMessage
 from langchain_core.runnables import ensure_config
 from langgraph.types import Command
 from typing_extensions import override
@@ -22,7 +22,12 @@ from countermand.agents.models.failures import is_overflow
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import current_scope
 
-_NOTE_CHARACTERS, _RESULT_CHARACTERS = 4_000, 500
+_NOTE_CHARACTERS = 4_000
+"""The length to which the list of a conversation's transactions is cut."""
+
+_RESULT_CHARACTERS = 500
+"""The length to which a tool's result is cut, if summaries do not make a request short enough."""
+
 _SHORTENINGS = 3
 """How often a request that is too long is repeated after a summary of its older half, before its results are cut."""
 
@@ -51,13 +56,14 @@ class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
     @override
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], ModelResponse[Any]]) -> _Response:
         sent = _summarized(self._when_due, request) or request
-        for left in reversed(range(_SHORTENINGS + 1)):
+        for shortenings in range(_SHORTENINGS + 1):
             try:
                 return _keeping_summary(handler(sent), request, sent)
             except Exception as error:
                 if not is_overflow(error):
                     raise
-            if not (left and (shorter := _summarized(self._halving(sent), sent))):
+            shorter = _summarized(self._halving(sent), sent) if shortenings < _SHORTENINGS else None
+            if shorter is None:
                 break
             sent = shorter
         return _keeping_summary(handler(_with_cut_results(sent)), request, sent)
@@ -67,46 +73,51 @@ class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
         self, request: _Request, handler: Callable[[_Request], Awaitable[ModelResponse[Any]]]
     ) -> _Response:
         sent = await _asummarized(self._when_due, request) or request
-        for left in reversed(range(_SHORTENINGS + 1)):
+        for shortenings in range(_SHORTENINGS + 1):
             try:
                 return _keeping_summary(await handler(sent), request, sent)
             except Exception as error:
                 if not is_overflow(error):
                     raise
-            if not (left and (shorter := await _asummarized(self._halving(sent), sent))):
+            shorter = await _asummarized(self._halving(sent), sent) if shortenings < _SHORTENINGS else None
+            if shorter is None:
                 break
             sent = shorter
         return _keeping_summary(await handler(_with_cut_results(sent)), request, sent)
 
     def _halving(self, request: _Request) -> _Summarizer:
+        """Build a summarizer that is due at once, and keeps the newer half of a request's tokens."""
         keep = ("tokens", self._when_due.token_counter(request.messages) // 2 + 1)
         options: dict[str, Any] = self._options | {"trigger": ("messages", 1), "keep": keep}
         return SummarizationMiddleware(self._when_due.model, **options)
 
 
 def _summarized(summarizer: _Summarizer, request: _Request) -> _Request | None:
-    if (update := summarizer.before_model({"messages": request.messages}, request.runtime)) is None:
+    """Return a request with a summary in place of its older messages; None if no summary is due."""
+    update = summarizer.before_model({"messages": request.messages}, request.runtime)
+    if update is None:
         return None
-    noting = partial(_with_note, transaction := _transaction(), _stamped(), update["messages"][1:])
-    return request.override(messages=SyncCaller(transaction.engine.submit, noting).wait())
+    transaction = _transaction()
+    add_note = partial(_with_note, transaction, _stamped(), update["messages"])
+    return request.override(messages=SyncCaller(transaction.engine.submit, add_note).wait())
 
 
 async def _asummarized(summarizer: _Summarizer, request: _Request) -> _Request | None:
-    if (update := await summarizer.abefore_model({"messages": request.messages}, request.runtime)) is None:
+    update = await summarizer.abefore_model({"messages": request.messages}, request.runtime)
+    if update is None:
         return None
-    noting = partial(_with_note, transaction := _transaction(), _stamped(), update["messages"][1:])
-    return request.override(messages=await AsyncCaller(transaction.engine.submit, noting).wait())
+    transaction = _transaction()
+    add_note = partial(_with_note, transaction, _stamped(), update["messages"])
+    return request.override(messages=await AsyncCaller(transaction.engine.submit, add_note).wait())
 
 
 def _with_cut_results(request: _Request) -> _Request:
-    return request.override(
-        messages=[
-            message.model_copy(update={"content": cut_text(message.text, _RESULT_CHARACTERS)})
-            if isinstance(message, ToolMessage)
-            else message
-            for message in request.messages
-        ]
-    )
+    def shortened(message: AnyMessage) -> AnyMessage:
+        if not isinstance(message, ToolMessage):
+            return message
+        return message.model_copy(update={"content": cut_text(message.text, _RESULT_CHARACTERS)})
+
+    return request.override(messages=[shortened(message) for message in request.messages])
 
 
 def _keeping_summary(response: ModelResponse[Any], request: _Request, sent: _Request) -> _Response:
@@ -116,30 +127,44 @@ def _keeping_summary(response: ModelResponse[Any], request: _Request, sent: _Req
     summary, *kept = sent.messages
     covered = {message.id for message in request.messages} - {message.id for message in kept}
     ids = [message.id for message in request.state["messages"] if message.id and message.id in covered]
-    update = [*(summary.model_copy(update={"id": id_}) for id_ in ids[:1]), *map(RemoveMessage, ids[1:])]
+    update: list[BaseMessage] = []
+    if ids:
+        # With the id of the first covered message, the summary takes that message's place. A new one would come last.
+        update = [summary.model_copy(update={"id": ids[0]}), *map(RemoveMessage, ids[1:])]
     return ExtendedModelResponse(response, Command(update={"messages": update}))
 
 
 def _transaction() -> Transaction:
-    if not isinstance(scope := current_scope(), CallScope):
+    scope = current_scope()
+    if not isinstance(scope, CallScope):
         raise CountermandError("LedgerSummaryMiddleware needs a wrapped graph: pass the agent to sagas.wrap()")
     return scope.transaction
 
 
 def _stamped() -> Sequence[str]:
     """The earlier sagas of the run's thread whose effects may remain."""
-    if (stamped := ensure_config().get("metadata", {}).get(STAMP)) is None:
+    stamped = ensure_config().get("metadata", {}).get(STAMP)
+    if stamped is None:
         return ()
     stamp = Stamp.model_validate_json(stamped)
-    return (*stamp.committed, *stamp.unsettled)
+    return (*stamp.committed, *stamp.unresolved)
 
 
 async def _with_note(
-    transaction: Transaction, stamped: Sequence[str], messages: Sequence[AnyMessage], _caller: Caller
+    transaction: Transaction, stamped: Sequence[str], update: Sequence[AnyMessage], _caller: Caller
 ) -> list[AnyMessage]:
-    client, remote, (summary, *kept) = await transaction.engine.client(), transaction.remote, messages
-    sagas = [*(await transactions_of(client, remote.start.session) if remote.start.session else stamped)]
-    if remote.started and remote.id not in sagas and (await remote.status()).steps:
-        sagas.append(remote.id)
-    summary.content = f"{summary.text}\n\n{await describe_transactions(client, sagas, characters=_NOTE_CHARACTERS)}"
+    """Return the messages of a summarizer's ``update``, with the conversation's transactions listed in the summary."""
+    _removal_of_all, summary, *kept = update
+    client = await transaction.engine.client()
+    remote = transaction.remote
+    # A served run has no stamp. Its session knows the earlier sagas.
+    session = remote.start.session
+    sagas = list(await transactions_of(client, session) if session else stamped)
+    if remote.started and remote.id not in sagas:
+        report = await remote.status()
+        if report.steps:
+            sagas.append(remote.id)
+
+    note = await describe_transactions(client, sagas, characters=_NOTE_CHARACTERS)
+    summary.content = f"{summary.text}\n\n{note}"
     return [as_notice(summary, Notice.SUMMARY), *kept]

@@ -1,4 +1,16 @@
-"""``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it."""
+"""``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it.
+
+The memo has to know which task makes a call, and which tasks fail or run again. LangGraph has no hook for that, so the
+watcher reads it from LangChain's callbacks. Those report a tree of *LangChain runs*, each with its parent's id::
+
+    the graph                     a ``GraphRun``
+      node "tools"                a task: its metadata has another task id than its parent's
+        tool "research"           within that task
+          a subagent's graph      a ``GraphRun``, known as such only when its first task starts
+            node "model"          a task, at a position below that of "tools"
+
+A task that LangGraph retries or resumes keeps its id, and gets a new LangChain run. Each is an ``_Execution``.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -46,10 +58,10 @@ class _Execution:
     Attributes:
         id: LangGraph's id of the task, under which its writes are stored.
         path: The names of the nodes and tools that lead to it, and of its own node.
-        speaker: It, as an agent. It is one if it calls a model.
-        run_id: Its LangChain run.
+        speaker: The agent that the task is, if it calls a model.
+        run_id: The id of the attempt's LangChain run.
         children: The ``@task``s and subgraphs of all its task's attempts.
-        detached: How many graphs with a thread of their own it has run.
+        detached: How many graphs with a thread of their own the attempt has run.
     """
 
     id: str
@@ -62,6 +74,13 @@ class _Execution:
     detached: int = 0
 
 
+class Renumbering(NamedTuple):
+    """Updates or a fork have inserted supersteps: ``after`` which one, and how many ``at_most``."""
+
+    after: int
+    at_most: int
+
+
 class Subgraph(NamedTuple):
     """A subgraph that a task has run. It need not have had a task of its own.
 
@@ -69,7 +88,7 @@ class Subgraph(NamedTuple):
         parent: That task's position.
         number: Its number among that task's subgraphs.
         path: The names of the nodes and tools that lead to it.
-        namespace: That of its checkpoints.
+        namespace: The namespace of its checkpoints.
     """
 
     parent: Position
@@ -87,7 +106,7 @@ class TaskWatcher(GraphCallbackHandler):
         output: What that graph has returned.
         endings: Sees whether its agents finish.
         at_breakpoints: The subgraphs of the tasks that a breakpoint within them has paused.
-        renumbered: After which superstep an update or a fork has added steps, and how many at most.
+        renumbering: Set until the first task shows how many supersteps an update or a fork has inserted.
     """
 
     run_inline = True
@@ -95,18 +114,23 @@ class TaskWatcher(GraphCallbackHandler):
 
     def __init__(self, outer: CallScope, options: TransactionOptions, root: GraphRun) -> None:
         self._tasks: dict[str, Task] = {}
-        self.countermand_scope, self.root = outer.nested(options, self._tasks), root
+        self.countermand_scope = outer.nested(options, self._tasks)
+        self.root = root
         self.output: object = None
         self.endings = Endings(outer.transaction, options.may_end_early)
-        self.renumbered: tuple[int, int] | None = None
+        self.renumbering: Renumbering | None = None
         self.at_breakpoints: list[Subgraph] = []
-        self._transaction, self._memo = outer.transaction, outer.transaction.memo
-        self._graphs: dict[UUID | None, GraphRun] = {}
+        self._transaction = outer.transaction
+        self._memo = outer.transaction.memo
+        # By LangGraph's id of a task, its latest attempt.
         self._executions: dict[str, _Execution] = {}
+        # By the id of a LangChain run: the task within which it takes place, its parent, and what it is.
         self._within: dict[UUID | None, _Execution | None] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
+        self._graphs: dict[UUID | None, GraphRun] = {}
         self._tool_names: dict[UUID | None, str] = {}
         self._speakers: dict[UUID, Speaker] = {}
+        # The calls of each model's message that has several.
         self._siblings: dict[object, Siblings] = {}
 
     @property
@@ -126,27 +150,33 @@ class TaskWatcher(GraphCallbackHandler):
         **kwargs: Any,
     ) -> None:
         if not self._graphs:
-            self._graphs[run_id], self._within[run_id] = self.root, None
+            # The first LangChain run is the outermost graph.
+            self._graphs[run_id] = self.root
+            self._within[run_id] = None
             return
-        metadata, outer = metadata or {}, self._within.get(parent_run_id)
+
+        metadata = metadata or {}
         last_start.set(Start(kwargs.get("name") or "", inputs))
         task_id: str = metadata.get(TASK, "")
+        outer = self._within.get(parent_run_id)
         # The runnables within a task have its metadata, too.
-        if task_id and parent_run_id in self._within and (outer is None or outer.id != task_id):
+        is_within_that_task = outer is not None and outer.id == task_id
+        if task_id and parent_run_id in self._within and not is_within_that_task:
             execution = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
         else:
             execution = outer or self._executions.get(task_id)
             self._find_counters()
-        self._within[run_id], self._parents[run_id] = execution, parent_run_id
+        self._within[run_id] = execution
+        self._parents[run_id] = parent_run_id
 
     @override
     def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
-        execution = self._within.get(run_id)
         if graph := self._graphs.get(run_id):
-            self.output = outputs if graph is self.root else self.output
+            if graph is self.root:
+                self.output = outputs
             self._read_messages(graph, outputs, graph.step + 1)
-            self._end_graph(graph, execution, None)
-        elif execution and execution.run_id == run_id:
+            self._end_graph(graph, self._within.get(run_id), None)
+        elif execution := self._task_of(run_id):
             self._pause_for_question(execution)
             self.endings.node_returned(execution.speaker, outputs)
             # After a timeout, an attempt may return when the next one has begun.
@@ -155,23 +185,29 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        execution = self._within.get(run_id)
         if graph := self._graphs.get(run_id):
-            self._end_graph(graph, self._within.get(run_id), error)
-        elif (execution := self._within.get(run_id)) and isinstance(error, GraphInterrupt):
+            self._end_graph(graph, execution, error)
+            return
+
+        failed_task = self._task_of(run_id)
+        if execution and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             execution.graph.interrupted = True
-            if execution.run_id == run_id:
-                self._note_pause(execution, error)
-        else:
-            if execution and execution.run_id == run_id and isinstance(error, Exception):
-                self._pause_for_question(execution)
-            if is_failure(error):
-                self._note_failure(run_id)
+            if failed_task:
+                self._note_pause(failed_task, error)
+            return
+
+        if failed_task and isinstance(error, Exception):
+            self._pause_for_question(failed_task)
+        if is_failure(error):
+            self._note_failure(run_id)
 
     @override
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if graph := self._graphs.get(event.run_id):
-            graph.interrupted = graph.stopped = True
+            graph.interrupted = True
+            graph.stopped = True
 
     @override
     def on_tool_start(
@@ -184,29 +220,37 @@ class TaskWatcher(GraphCallbackHandler):
         metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        self.on_retriever_start(serialized, input_str, run_id=run_id, parent_run_id=parent_run_id)
-        self._tool_names[run_id] = serialized["name"]
-        self.endings.tool_started(serialized["name"])
-        if (execution := self._within[run_id]) and not execution.task.messages:
+        name = serialized["name"]
+        self._note_within_task(run_id, parent_run_id)
+        self._tool_names[run_id] = name
+        self.endings.tool_started(name)
+
+        execution = self._within[run_id]
+        if execution and not execution.task.messages:
             # A resumed run may begin with this task, and the policy must still know what the thread has read.
             execution.task.messages = current_messages()
+        # A tool that another tool calls is no call of the model's message.
         if execution and parent_run_id not in self._tool_names:
-            self._place_call(execution, serialized["name"], kwargs.get("tool_call_id"), run_id)
+            self._place_call(execution, name, kwargs.get("tool_call_id"), run_id)
+
         if DECLARED not in (metadata or {}):
             scope = current_scope()
-            (scope if isinstance(scope, CallScope) else self.countermand_scope).note_undeclared(serialized["name"])
+            innermost = scope if isinstance(scope, CallScope) else self.countermand_scope
+            innermost.note_undeclared(name)
 
     @override
     def on_retriever_start(
         self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
     ) -> None:
-        self._within[run_id], self._parents[run_id] = self._within.get(parent_run_id), parent_run_id
-        self._find_counters()
+        # A retriever may run a graph or a declared tool, whose callbacks name it as their parent.
+        self._note_within_task(run_id, parent_run_id)
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
-        self._end_call(run_id, Status.SUCCEEDED if error_in(output) is None else Status.FAILED)
-        if error_in(output) is not None:
+        # A tool with ``handle_tool_error`` returns its error.
+        has_failed = error_in(output) is not None
+        self._end_call(run_id, Status.FAILED if has_failed else Status.SUCCEEDED)
+        if has_failed:
             self._note_failure(run_id)
         elif message := message_in(output):
             self.endings.tool_answered(self._tool_names.get(run_id, ""), message.tool_call_id)
@@ -235,7 +279,9 @@ class TaskWatcher(GraphCallbackHandler):
         if execution is None or "lc_source" in (metadata or {}):
             return
         speaker = execution.speaker
-        if (path := self._path_to(parent_run_id)) != execution.path:
+        path = self._path_to(parent_run_id)
+        is_within_tool = path != execution.path
+        if is_within_tool:
             if not (invocation_params or {}).get("tools"):
                 # A tool uses the model for its own result, as a translation does. No work depends on that answer.
                 return
@@ -245,21 +291,45 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        if (speaker := self._speakers.pop(run_id, None)) and is_failure(error):
+        speaker = self._speakers.pop(run_id, None)
+        if speaker and is_failure(error):
             self.endings.model_failed(speaker, error)
 
     def model_answered(self, run_id: UUID, answer: AIMessage) -> None:
         """Note the answer of the model call with this id."""
-        if speaker := self._speakers.pop(run_id, None):
+        speaker = self._speakers.pop(run_id, None)
+        if speaker:
             self.endings.model_answered(speaker, answer)
-        if (self._memo.entries or self._memo.unfinished.stops) and not self._transaction.remote.started:
-            # A pause would start the saga, to keep these. Only within a task can its principal be read.
+
+        knows_something = self._memo.entries or self._memo.unfinished.stops
+        if knows_something and not self._transaction.remote.started:
+            # A pause would start the saga, to keep that knowledge. Only within a task can its principal be read.
             self._transaction.apply_options()
-        in_subgraph = speaker is None or speaker.graph is not self.root
+
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
-        for name in (call["name"] or "" for call in answer.invalid_tool_calls):
+        in_subgraph = speaker is None or speaker.graph is not self.root
+        for call in answer.invalid_tool_calls:
+            name = call["name"] or ""
             if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
-                (current_scope() or self.countermand_scope).note_invalid(name, None, "its arguments are invalid")
+                scope = current_scope() or self.countermand_scope
+                scope.note_invalid(name, None, "its arguments are invalid")
+
+    def _task_of(self, run_id: UUID) -> _Execution | None:
+        """Return the attempt that a LangChain run is; None for a runnable within a task."""
+        execution = self._within.get(run_id)
+        return execution if execution and execution.run_id == run_id else None
+
+    def _caller_of(self, execution: _Execution) -> _Execution | None:
+        """Return the task that has called a ``@task``; None for any other kind of task."""
+        if execution.task.position[-1].graph != CALLED:
+            return None
+        return self._within[self._parents[execution.run_id]]
+
+    def _note_within_task(self, run_id: UUID, parent_id: UUID | None) -> None:
+        """Register a LangChain run that belongs to the same task as its parent."""
+        self._within[run_id] = self._within.get(parent_id)
+        self._parents[run_id] = parent_id
+        self._find_counters()
 
     def _place_call(self, execution: _Execution, name: str, call_id: str | None, run_id: UUID) -> None:
         """Give a call its place among the other calls of its message, if there are any."""
@@ -271,7 +341,8 @@ class TaskWatcher(GraphCallbackHandler):
         position = execution.task.position
         # An agent has a task for each call, and another graph one for all. A retry of that one begins again.
         superstep = (position[:-1], position[-1].graph, position[-1].step)
-        key = (superstep if execution.task.only_call else execution.run_id, *(call["id"] for call in asked))
+        made_in = superstep if execution.task.only_call else execution.run_id
+        key = (made_in, *(call["id"] for call in asked))
         if key not in self._siblings:
             calls = [self._sibling(call, answers.get(call["id"]), execution) for call in asked]
             # The tools of a message start in several threads.
@@ -296,8 +367,10 @@ class TaskWatcher(GraphCallbackHandler):
         return sibling
 
     def _end_call(self, run_id: UUID, status: Status, error: BaseException | None = None) -> None:
+        """Let the calls of the same message go on that have waited for this one."""
         execution = self._within.get(run_id)
-        if execution and (place := execution.task.places.pop(run_id, None)):
+        place = execution.task.places.pop(run_id, None) if execution else None
+        if place:
             place.siblings.end(place.call, status, error)
 
     def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
@@ -313,64 +386,92 @@ class TaskWatcher(GraphCallbackHandler):
     def _start_task(
         self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
     ) -> _Execution:
-        node, step, outer = metadata["langgraph_node"], metadata["langgraph_step"], self._within[parent_id]
-        earlier = self._executions.get(task_id)
-        path = path_of(metadata)
-        if outer and is_called(metadata):
-            graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
+        """Register an attempt at a task, and release the calls whose results the graph has lost with earlier ones."""
+        node = metadata["langgraph_node"]
+        step = metadata["langgraph_step"]
+        outer = self._within[parent_id]
+        caller = outer if outer and is_called(metadata) else None
+        if caller:
+            # A ``@task`` has no graph of its own, and belongs to that of its caller.
+            graph = caller.graph
+            position = (*caller.task.position, Level(CALLED, 0, path_of(metadata)))
+            names = (*caller.path, node)
             self._find_counters()
-            names = (*outer.path, node)
         else:
             graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id, step)
-            graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
+            graph.step = step
+            position = (*graph.parent, Level(graph.name, step, path_of(metadata)))
             names = (*graph.path, node)
-        if self.renumbered is not None:
-            (after, at_most), self.renumbered = self.renumbered, None
-            self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+        self._finish_renumbering(graph, step)
+
+        earlier = self._executions.get(task_id)
         if earlier:
+            # After a timeout, that attempt may still be running.
             earlier.task.has_failed = True
-        self._memo.task_started(position)
         speaker = Speaker(Agent("/".join(names), agent_in(metadata) or ""), position, graph)
+        self._memo.task_started(position)
         self._memo.unfinished.task_started(position)
         self._memo.unfinished.take_up(speaker.agent, position)
+
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
         if self.endings.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
+
         resumable_id = task_id if graph.resumable else None
-        self._tasks[task_id] = task = Task(
-            position, resumable_id, _only_call(inputs), graph.messages, outer and outer.task
-        )
-        if outer and is_called(metadata):
-            outer.children.task_started(cast("Child", position[-1].child), task, Start(node, inputs))
-        is_continued = self.endings.continues
-        children = earlier.children if earlier else Children(task_id, self._transaction, may_be_resumed=is_continued)
+        task = Task(position, resumable_id, _only_call(inputs), graph.messages, outer.task if outer else None)
+        self._tasks[task_id] = task
+        if caller:
+            caller.children.task_started(cast("Child", position[-1].child), task, Start(node, inputs))
+        if earlier:
+            children = earlier.children
+        else:
+            children = Children(task_id, self._transaction, may_be_resumed=self.endings.continues)
         children.begin_attempt(task)
-        self._executions[task_id] = _Execution(task_id, task, graph, names, speaker, run_id, children)
-        return self._executions[task_id]
+
+        execution = _Execution(task_id, task, graph, names, speaker, run_id, children)
+        self._executions[task_id] = execution
+        return execution
+
+    def _finish_renumbering(self, graph: GraphRun, step: int) -> None:
+        """Correct the estimate of how many supersteps were inserted, now that the first task has its ``step``."""
+        if self.renumbering is None:
+            return
+        after, at_most = self.renumbering
+        self.renumbering = None
+        self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
 
     def _find_counters(self) -> None:
         """Let the running task's children be numbered. Only callbacks for code within a task see its counters."""
         counters = Counters.of_running_task()
-        if counters and (execution := self._executions.get(counters.task_id)):
+        if counters is None:
+            return
+        if execution := self._executions.get(counters.task_id):
             execution.children.number_with(counters)
 
     def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> GraphRun:
         """Register a subgraph when its first task starts, since no callback announces a subgraph."""
         outer = cast("_Execution", self._within[run_id])
-        if (number := subgraph_number(task_id)) is None:
+        number = subgraph_number(task_id)
+        if number is None:
             if self._transaction.options.dry_run:
                 self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
-            name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
+            name = f"{DETACHED}{outer.detached}"
+            outer.detached += 1
         else:
             # LangGraph leaves the number out of the id of an error handler that it resumes.
             name = str(number or outer.children.number_of_running_subgraph())
         outer.children.subgraph_started(outer.children.number_of_running_subgraph(), has_memory=has_memory(task_id))
+
         position = outer.task.position
         resumable = outer.graph.resumable and number is not None
-        graph = self._graphs[run_id] = GraphRun(position, name, self._path_to(run_id), resumable)
+        graph = GraphRun(position, name, self._path_to(run_id), resumable)
+        self._graphs[run_id] = graph
+
+        # The subgraph may make a call without the outer task's messages, which the policy has to know.
         outer.task.show_messages(self._transaction)
+        # If a tool or a runnable around the subgraph fails later, the subgraph's result is lost with it.
         outer.task.on_failure.append((run_id, partial(self._memo.set_failed, position, name, failed=True)))
         self._memo.set_failed(position, name, failed=False)
         self._memo.running_graphs.add((position, name))
@@ -379,26 +480,36 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _stop(self, reason: str) -> NoReturn:
         """Raise an error that the graph can't hide by handling it."""
-        self._transaction.fail(error := CountermandError(reason))
+        error = CountermandError(reason)
+        self._transaction.fail(error)
         raise error
 
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
-        if outer is not None:
-            # The outer graph may get only a summary of what this one's tools have returned.
-            self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
-            self._memo.running_graphs.discard((graph.parent, graph.name))
-            if is_failure(error) and not graph.name.startswith(DETACHED):
-                outer.children.set_failed(Child("graph", int(graph.name)))
-            if isinstance(error, GraphInterrupt) and not graph.name.startswith(DETACHED):
-                outer.children.set_paused(Child("graph", int(graph.name)))
-            if error is None:
-                self._memo.graph_returned(graph.parent, graph.name)
-            # The interrupt of a graph with its own thread does not pause the graph around it.
-            is_left_paused = graph.stopped and graph.name.startswith(DETACHED)
-            if is_left_paused or not isinstance(error, GraphInterrupt):
-                self.endings.graph_ended(graph, failed=is_left_paused or is_failure(error))
+        """Note how a subgraph has ended. ``Run`` does that for the outermost graph, which has no ``outer`` task."""
+        if outer is None:
+            return
+        # The outer graph may get only a summary of what this one's tools have returned.
+        self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
+        self._memo.running_graphs.discard((graph.parent, graph.name))
+
+        has_own_thread = graph.name.startswith(DETACHED)
+        is_interrupted = isinstance(error, GraphInterrupt)
+        if not has_own_thread:
+            child = Child("graph", int(graph.name))
+            if is_failure(error):
+                outer.children.set_failed(child)
+            if is_interrupted:
+                outer.children.set_paused(child)
+        if error is None:
+            self._memo.graph_returned(graph.parent, graph.name)
+
+        # The interrupt of a graph with its own thread does not pause the graph around it.
+        is_left_paused = graph.stopped and has_own_thread
+        if is_left_paused or not is_interrupted:
+            self.endings.graph_ended(graph, failed=is_left_paused or is_failure(error))
 
     def _read_messages(self, graph: GraphRun, state: object, step: int) -> None:
+        """Look at the ``messages`` of a graph's state, which may be a dict or an object."""
         match state:
             case {"messages": object() as messages} | object(messages=object() as messages):
                 graph.messages = cast("list[object]", messages) if isinstance(messages, list) else ()
@@ -407,9 +518,13 @@ class TaskWatcher(GraphCallbackHandler):
                 pass
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
-        """Note the undeclared tools in the messages of a run that was interrupted before its first step."""
+        """Note the undeclared tools in the messages of a run that was interrupted before its first step.
+
+        A rollback has to name those tools, and no saga has kept their names over the pause.
+        """
         built_in = {tool.name for tool in KeepOpenMiddleware.tools}
-        for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
+        this_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages))
+        for message in this_turn:
             if not isinstance(message, ToolMessage) or not message.name or message.name in built_in:
                 continue
             if not self._transaction.graph_tools.is_declared(message.name, in_subgraph=graph is not self.root):
@@ -431,7 +546,7 @@ class TaskWatcher(GraphCallbackHandler):
     def _note_pause(self, execution: _Execution, interrupt: GraphInterrupt) -> None:
         """Note that a task has to run again before the saga can commit."""
         position = execution.task.position
-        if position[-1].graph == CALLED and (caller := self._within[self._parents[execution.run_id]]):
+        if caller := self._caller_of(execution):
             caller.children.set_paused(cast("Child", position[-1].child))
         # A handler need not run again: its node may succeed when the run is resumed.
         is_handler = any(level.path.startswith(HANDLER) for level in position)
@@ -439,8 +554,9 @@ class TaskWatcher(GraphCallbackHandler):
             return
         path = execution.speaker.agent.path
         self._memo.unfinished.task_paused(position, path)
-        for number in execution.children.subgraphs if is_breakpoint(interrupt) else ():
-            self.at_breakpoints.append(Subgraph(position, number, path, namespace_of(execution.id, number)))
+        if is_breakpoint(interrupt):
+            for number in execution.children.subgraphs:
+                self.at_breakpoints.append(Subgraph(position, number, path, namespace_of(execution.id, number)))
 
     def _note_failure(self, run_id: UUID) -> None:
         """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
@@ -451,16 +567,21 @@ class TaskWatcher(GraphCallbackHandler):
         if execution.run_id == run_id:
             execution.task.has_failed = True
             self._memo.task_failed(execution.task.position)
-            own = execution.task.position[-1]
-            if own.graph == CALLED and (caller := self._within[self._parents[run_id]]):
-                caller.children.set_failed(cast("Child", own.child))
+            if caller := self._caller_of(execution):
+                caller.children.set_failed(cast("Child", execution.task.position[-1].child))
             return
+        # Only a part of the task has failed, so only the calls and subgraphs within that part are released.
         for inner, release in execution.task.on_failure:
             if self._is_within(inner, run_id):
                 release()
 
     def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
-        return inner is not None and (inner == outer or self._is_within(self._parents.get(inner), outer))
+        """Whether one LangChain run is another, or takes place within it."""
+        while inner is not None:
+            if inner == outer:
+                return True
+            inner = self._parents.get(inner)
+        return False
 
 
 def is_failure(error: BaseException | None) -> bool:
@@ -484,6 +605,7 @@ def _last_calls(
 
 
 def _only_call(inputs: object) -> str | None:
+    """Return the tool's name if a task's input is one tool call, as an agent sends it to its ``ToolNode``."""
     match inputs:
         case [{"type": "tool_call", "name": str(name)}] | {"tool_call": {"name": str(name)}}:
             return name

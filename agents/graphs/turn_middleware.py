@@ -112,7 +112,10 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         if _count_call(request.messages) > self._max_model_calls:
             why = f"the turn was stopped after {self._max_model_calls} model calls (max_model_calls)"
             raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=why))
-        name = "" if self._keeps_model else self._own_model or _context_of(request).model
+        name = ""
+        if not self._keeps_model:
+            name = self._own_model or _context_of(request).model
+        # The audit log names the model as the user has, and gets that name from the call's metadata.
         named = merge_configs(ensure_config(), {"metadata": {MODEL_NAME: name}})
         try:
             with bound(var_child_runnable_config, named):
@@ -126,10 +129,13 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         """The model with a name: one of the application's packs, a script, or a provider's."""
         scope = current_scope()
         models: Models = Pack.models_of(scope.transaction.engine.tools) if isinstance(scope, CallScope) else {}
-        if name.partition(":")[0] in models:
+        provider, _, _ = name.partition(":")
+        if provider in models:
             return resolve_model(name, models)
+        # A script that has changed on disk is read again.
         version = (name, script_version(name))
-        if (client := self._clients.get(version)) is None:
+        client = self._clients.get(version)
+        if client is None:
             client = resolve_model(name, models)
             self._clients[version] = client
         return client
@@ -143,9 +149,11 @@ def _context_of(request: _Request) -> TurnContext:
 def _count_call(messages: Sequence[AnyMessage]) -> int:
     """Count a model call, and return its number within the turn."""
     earlier = _answers_in_turn(messages)
-    if not isinstance(scope := current_scope(), CallScope):
+    scope = current_scope()
+    if not isinstance(scope, CallScope):
         return earlier + 1
-    if earlier or any(is_notice(message, Notice.SUMMARY) for message in messages[-1:]):
+    ends_with_summary = bool(messages) and is_notice(messages[-1], Notice.SUMMARY)
+    if earlier or ends_with_summary:
         # A summary may have replaced answers of this turn.
         earlier = max(earlier, scope.transaction.model_calls)
     scope.transaction.model_calls = earlier + 1

@@ -14,12 +14,11 @@ from functools import partial
 from types import CoroutineType, FunctionType, NoneType
 from typing import Any, Literal, TypeVar, cast
 
-from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.cache.base import BaseCache, FullKey, Namespace
 from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
-from langgraph.types import Command, GraphOutput, Interrupt
+from langgraph.types import Command, GraphOutput
 from typing_extensions import override
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller
@@ -36,6 +35,7 @@ from countermand.agents.calls.langgraph_internals import (
 from countermand.agents.calls.notices import closing_messages
 from countermand.agents.calls.scope import CallScope, task_ids
 from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
+from countermand.agents.graphs.chunks import Chunks
 from countermand.agents.graphs.deliveries import KeptResults, Result, Start
 from countermand.agents.graphs.run import Run
 from countermand.agents.graphs.tasks import MAY_CONTINUE
@@ -62,8 +62,9 @@ class Wrapping:
     """The arguments of ``wrap``.
 
     Attributes:
-        begin: Begins a transaction of the ``application``.
-        entrance: Returns where its new async runs wait. None if they were admitted before, as served runs are.
+        application: The ``Countermand`` that has wrapped the graph.
+        begin: Begins a transaction of that application.
+        entrance: Returns where new async runs wait. None if they were admitted before, as served runs are.
     """
 
     application: object
@@ -112,7 +113,10 @@ def wrapping_of(graph: object) -> Wrapping | None:
 
 
 class _Wrapped:
-    """The mixin that makes a graph's runs sagas. ``invoke`` is overridden only to attach the report to the result."""
+    """The mixin that makes a graph's runs sagas. ``invoke`` is overridden only to attach the report to the result.
+
+    LangGraph passes unknown options on to ``stream``, where ``_Stream`` takes ``_ended`` and ``_wrapping`` out again.
+    """
 
     _wrapping: Wrapping
     countermand_results: KeptResults
@@ -135,8 +139,9 @@ class _Wrapped:
 
     def astream_events(self, *given: object, **options: object) -> object:
         # Its reader takes the result from ``on_chain_end``, which precedes a rollback. Only an error can correct that.
-        raising = {} if options.get("version") == "v3" else {"_wrapping": replace(self._wrapping, on_rollback="raise")}
-        return cast("Any", super()).astream_events(*given, **options, **raising)
+        if options.get("version") != "v3":
+            options["_wrapping"] = replace(self._wrapping, on_rollback="raise")
+        return cast("Any", super()).astream_events(*given, **options)
 
 
 class _Stream:
@@ -147,25 +152,28 @@ class _Stream:
     ) -> None:
         self._ended: list[Finished] = options.pop("_ended", [])
         self._wrapping: Wrapping = options.pop("_wrapping", wrapping)
-        self._graph, self._input, self._config, self._options = graph, given, config, options
+        self._graph = graph
+        self._input = given
+        self._config = config
+        self._options = options
         self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
-        mode = options.get("stream_mode") or graph.stream_mode
-        self._modes: Sequence[str] = [mode] if isinstance(mode, str) else mode
-        self._names_modes = isinstance(mode, list)
-        self._values: object = None
-        self._last_said: tuple[AIMessage, dict[str, object]] | None = None
+        self._chunks = Chunks(graph, options)
         # A stream that a block has opened belongs to that block, even if it is read after the block's end.
         self._opened_in = _open(current_scope(config))
 
     def chunks(self, original: Callable[..., Generator[object]]) -> Generator[object]:
         """Run the graph as a saga, and yield the chunks of ``stream``."""
-        if (run := self._begin()) is None:
+        run = self._begin()
+        if run is None:
             yield from original(self._input, self._config, **self._options)
             return
-        submit, error = run.transaction.engine.submit, None
+
+        submit = run.transaction.engine.submit
+        error = None
         try:
             if run.must_begin:
-                yield from self._shown(beginning := SyncCaller(submit, run.begin))
+                beginning = SyncCaller(submit, run.begin)
+                yield from self._progress_of(beginning)
                 beginning.outcome.result()
             config = self._with_scope(run.config, run.scope)
             source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
@@ -174,28 +182,36 @@ class _Stream:
                     if run.must_save:
                         SyncCaller(submit, run.save).wait()
                     with run.handing_over():
-                        yield self._noted(chunk)
+                        self._chunks.note(chunk)
+                        yield chunk
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback
             error = raised
         except BaseException as stop:
+            # The reader has left the stream, or the run was cancelled. No further chunk may be yielded.
             if run.transaction.engine.running:
                 SyncCaller(submit, partial(run.end, stop)).wait()
             raise
-        yield from self._shown(ending := SyncCaller(submit, partial(run.end, error)))
+
+        ending = SyncCaller(submit, partial(run.end, error))
+        yield from self._progress_of(ending)
         yield from self._conclude(run, ending.outcome.result(), error)
 
     async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
-        """Run the graph as a saga, and yield the chunks of ``astream``."""
+        """Run the graph as a saga, and yield the chunks of ``astream``. The steps are those of ``chunks``."""
         await self._wait_to_start()
-        if (run := self._begin()) is None:
+        run = self._begin()
+        if run is None:
             async with aclosing(original(self._input, self._config, **self._options)) as chunks:
                 async for chunk in chunks:
                     yield chunk
             return
-        submit, error = run.transaction.engine.submit, None
+
+        submit = run.transaction.engine.submit
+        error = None
         try:
             if run.must_begin:
-                async with aclosing(self._ashown(beginning := AsyncCaller(submit, run.begin))) as chunks:
+                beginning = AsyncCaller(submit, run.begin)
+                async with aclosing(self._aprogress_of(beginning)) as chunks:
                     async for chunk in chunks:
                         yield chunk
                 beginning.outcome.result()
@@ -206,16 +222,18 @@ class _Stream:
                     if run.must_save:
                         await AsyncCaller(submit, run.save).wait()
                     with run.handing_over():
-                        yield self._noted(chunk)
+                        self._chunks.note(chunk)
+                        yield chunk
         except Exception as raised:  # noqa: BLE001 - raised again after the rollback
             error = raised
         except BaseException as stop:
             if run.transaction.engine.running:
                 await AsyncCaller(submit, partial(run.end, stop)).wait_for_cleanup()
             raise
+
         ending = AsyncCaller(submit, partial(run.end, error))
         try:
-            async with aclosing(self._ashown(ending)) as chunks:
+            async with aclosing(self._aprogress_of(ending)) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except asyncio.CancelledError:
@@ -226,10 +244,16 @@ class _Stream:
         for chunk in self._conclude(run, ending.outcome.result(), error):
             yield chunk
 
+    # The beginning of a run.
+
+    def _outer_scope(self) -> CallScope | None:
+        """The scope of the open block or wrapped graph around this stream, if there is one."""
+        return self._opened_in or _open(current_scope(self._config))
+
     async def _wait_to_start(self) -> None:
         """Wait at the entrance, unless the run may belong to an open saga: those go first."""
         wrapping = self._wrapping
-        is_nested = self._opened_in or _open(current_scope(self._config)) or task_ids(self._config)
+        is_nested = self._outer_scope() or task_ids(self._config)
         may_continue = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
         if wrapping.entrance and not (is_nested or may_continue):
             await wrapping.entrance().enter()
@@ -239,147 +263,165 @@ class _Stream:
 
         Such a graph joins the saga of the outer one. If that is not wrapped, no declared tool can run.
         """
-        outer, options = self._opened_in or _open(current_scope(self._config)), self._wrapping.options
+        outer = self._outer_scope()
         self._config = with_inherited(self._graph, self._config)
-        options = replace(options, dry_run=True) if configured(self._graph, self._config, "dry_run") else options
-        if task_ids(self._config):
-            if outer is not None and (options.check or options.may_end_early):
-                option = "check" if options.check else "may_end_early"
-                outer.transaction.fail(error := ValueError(f"{option}= is for the outermost graph, whose end commits"))
-                raise error
+        options = self._wrapping.options
+        if configured(self._graph, self._config, "dry_run"):
+            options = replace(options, dry_run=True)
+
+        is_within_graph = bool(task_ids(self._config))
+        if is_within_graph:
             if outer is not None:
-                self._config = self._with_scope(self._config, outer.nested(options))
+                self._join_outer_graph(outer, options)
             return None
-        owns, outer = outer is None, outer or CallScope(self._wrapping.begin(options), options)
-        if owns and options.progress and "custom" in self._modes:
-            outer.transaction.shown_undos = set()
-        if (
-            outer.transaction.options.dry_run
-            and not (owns and outer.transaction.served)
-            and (thread := Thread.of(self._graph, self._config))
-        ):
-            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
-        context, results = self._options.get("context"), cast("_Wrapped", self._graph).countermand_results
-        start = Start(self._graph, self._input, self._config, context, self._output_keys, results)
+
+        owns = outer is None
+        if outer is None:
+            outer = CallScope(self._wrapping.begin(options), options)
+            if options.progress and "custom" in self._chunks.modes:
+                outer.transaction.shown_undos = set()
+        # A served run's checkpoints are its turn's, and no later turn continues from those of a dry run.
+        is_served = owns and outer.transaction.served
+        if outer.transaction.options.dry_run and not is_served:
+            self._make_thread_read_only()
+
+        results = cast("_Wrapped", self._graph).countermand_results
+        start = Start(self._graph, self._input, self._config, self._options.get("context"), self._output_keys, results)
         return Run(outer, options, start, owns=owns)
 
-    def _repeated(self, first: Result) -> Generator[object]:
-        """The chunks that give a repeated request the result of the first."""
-        yield from self._chunks_of(self._stand_in(first.state).invoke(self._input, self._config), *first)
+    def _join_outer_graph(self, outer: CallScope, options: TransactionOptions) -> None:
+        """Let this graph's calls be steps of the outer graph's saga. Raises for an option that would be ignored."""
+        if options.check or options.may_end_early:
+            option = "check" if options.check else "may_end_early"
+            error = ValueError(f"{option}= is for the outermost graph, whose end commits")
+            # The outer graph may handle the error.
+            outer.transaction.fail(error)
+            raise error
+        self._config = self._with_scope(self._config, outer.nested(options))
 
-    async def _arepeated(self, first: Result) -> AsyncGenerator[object]:
-        for chunk in self._chunks_of(await self._stand_in(first.state).ainvoke(self._input, self._config), *first):
-            yield chunk
-
-    def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:
-        """Returns a result in the graph's place, so that callbacks and ``astream_events`` see a run."""
-        keys = self._output_keys
-        result = state.get(keys) if isinstance(keys, str) else {key: state[key] for key in keys if key in state}
-        return RunnableLambda[object, object](lambda _: result, name=self._graph.name)
-
-    def _chunks_of(self, result: object, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> Iterator[object]:
-        if state.get("messages"):
-            yield from self._formatted("messages", (state["messages"][-1], {"langgraph_node": _REPEAT}))
-        yield from self._formatted("updates", {"__interrupt__": interrupts} if interrupts else {_REPEAT: result})
-        is_typed = self._options.get("version") == "v2" and self._output_keys == self._graph.output_channels
-        yield from self._formatted("values", as_output(self._graph, result) if is_typed else result, interrupts)
+    def _make_thread_read_only(self) -> None:
+        """Keep a dry run's made-up results out of its thread."""
+        thread = Thread.of(self._graph, self._config)
+        if thread is not None:
+            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
+        """Add the scope in which the graph's tools find their transaction, and a cache that holds no effects."""
         settings = config.get("configurable") or {}
         # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
         cache = settings.get(CACHE) or self._graph.cache
-        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction)}
-        metadata = {**(config.get("metadata") or {}), **({MAY_CONTINUE: True} if scope.may_continue else {})}
+        added = {SCOPE: scope, CACHE: CacheWithoutSteps(cache, scope.transaction) if cache else cache}
+        metadata = {**(config.get("metadata") or {})}
+        if scope.may_continue:
+            metadata[MAY_CONTINUE] = True
         return config | {"configurable": settings | added, "metadata": metadata}
 
+    # A request that is repeated.
+
+    def _repeated(self, first: Result) -> Generator[object]:
+        """Yield the chunks that give a repeated request the result of its first delivery."""
+        output = self._stand_in(first.state).invoke(self._input, self._config)
+        yield from self._chunks_of_repeat(output, first)
+
+    async def _arepeated(self, first: Result) -> AsyncGenerator[object]:
+        output = await self._stand_in(first.state).ainvoke(self._input, self._config)
+        for chunk in self._chunks_of_repeat(output, first):
+            yield chunk
+
+    def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:
+        """Build a runnable that returns the state in the graph's place, so that ``astream_events`` sees a run."""
+        keys = self._output_keys
+        output = state.get(keys) if isinstance(keys, str) else {key: state[key] for key in keys if key in state}
+        return RunnableLambda[object, object](lambda _: output, name=self._graph.name)
+
+    def _chunks_of_repeat(self, output: object, first: Result) -> Iterator[object]:
+        chunks = self._chunks
+        if messages := first.state.get("messages"):
+            yield from chunks.of("messages", (messages[-1], {"langgraph_node": _REPEAT}))
+        yield from chunks.of("updates", {"__interrupt__": first.interrupts} if first.interrupts else {_REPEAT: output})
+        # In version 2, LangGraph converts its output to the class of the graph's output schema.
+        is_typed = chunks.is_v2 and self._output_keys == self._graph.output_channels
+        yield from chunks.of("values", as_output(self._graph, output) if is_typed else output, first.interrupts)
+
+    # The end of a run.
+
     def _conclude(self, run: Run, finished: Finished | None, error: Exception | None) -> Iterator[object]:
-        """Raise the error with which the run ends, or yield the chunks that report its rollback."""
-        self._ended += [finished] if finished else []
-        if error is not None and finished is not None and finished.paused and finished.report is not None:
-            error.add_note(f"Saga {finished.report.id} is still open, and waits for its run to be resumed.")
-        if finished is None or finished.report is None or not finished.notice:
-            if failure := error or (finished and finished.failure):
-                raise failure
+        """Raise the error with which the run ends, or yield the chunks that report its rollback.
+
+        Args:
+            run: The run that has ended.
+            finished: How its transaction has ended; None if a block around the run decides that.
+            error: What the graph has raised.
+        """
+        if finished is None:
+            if error is not None:
+                raise error
             return
+
+        self._ended.append(finished)
         report = finished.report
+        if error is not None and finished.paused and report is not None:
+            error.add_note(f"Saga {report.id} is still open, and waits for its run to be resumed.")
+        if report is not None and finished.notice:
+            yield from self._conclude_without_commit(run, finished, report, error)
+        elif failure := error or finished.failure:
+            raise failure
+
+    def _conclude_without_commit(
+        self, run: Run, finished: Finished, report: SagaReport, error: Exception | None
+    ) -> Iterator[object]:
+        """Tell the caller that the saga has not committed: by its own error, by ``SagaRolledBack``, or by a notice."""
         own_error = None if isinstance(error, SagaRolledBack | SagaFailed) else error
         # A caller may try again after its own error, so that error must not hide an effect that it does not expect.
         if own_error is not None and report.state in {SagaState.COMPENSATED, SagaState.KEPT}:
             raise finished.note_on(own_error)
         if error is None and (undid_nothing(report) or finished.has_only_flaw):
+            # Nothing was undone, so the graph's own answer is still true.
             return
-        state: Any = self._values if run.watcher.output is None else run.watcher.output
+
+        state: Any = self._chunks.last_values if run.watcher.output is None else run.watcher.output
+        messages = state.get("messages") if isinstance(state, dict) else None
         added = []
-        if isinstance(state, dict) and isinstance(messages := state.get("messages"), list):
+        if isinstance(messages, list):
             added = closing_messages(messages, report, finished.notice)
             state = {**state, "messages": [*messages, *added]}
-        if own_error or self._wrapping.on_rollback == "raise" or (state is not None and not added):
+
+        # A state that is returned without the notice would look like a success.
+        lacks_notice = state is not None and not added
+        if own_error or self._wrapping.on_rollback == "raise" or lacks_notice:
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
-            raise finished.note_on(rolled_back) from own_error or finished.failure or (error and error.__cause__)
+            cause = own_error or finished.failure or (error.__cause__ if error else None)
+            raise finished.note_on(rolled_back) from cause
+
         added = added or closing_messages([], report, finished.notice)
-        yield from self._formatted("messages", self._as_said(added[-1]))
-        yield from self._formatted("updates", {WRITER: {"messages": added}})
-        yield from self._formatted("values", state or {"messages": added})
+        yield from self._chunks.of_notice(added[-1])
+        yield from self._chunks.of("updates", {WRITER: {"messages": added}})
+        yield from self._chunks.of("values", state or {"messages": added})
 
-    def _as_said(self, notice: BaseMessage) -> tuple[BaseMessage, dict[str, object]]:
-        """A notice for the ``messages`` stream, in the form of the model's last words.
-
-        Servers filter that stream by node, tag or class. One that has shown "Booked!" must show the notice too.
-        """
-        if self._last_said is None:
-            return notice, {"langgraph_node": WRITER}
-        said, metadata = self._last_said
-        if isinstance(said, AIMessageChunk):
-            notice = AIMessageChunk(
-                content=f"\n\n{notice.text}", id=notice.id, additional_kwargs=notice.additional_kwargs
-            )
-        return notice, metadata
-
-    def _shown(self, caller: SyncCaller[Any]) -> Iterator[object]:
+    def _progress_of(self, caller: SyncCaller[Any]) -> Iterator[object]:
+        """Wait for work on the engine's loop, and yield its events as chunks."""
         with closing(caller.events()) as events:
             for event in events:
                 yield from self._progress(event)
 
-    async def _ashown(self, caller: AsyncCaller[Any]) -> AsyncGenerator[object]:
+    async def _aprogress_of(self, caller: AsyncCaller[Any]) -> AsyncGenerator[object]:
         async with aclosing(caller.events()) as events:
             async for event in events:
                 for chunk in self._progress(event):
                     yield chunk
 
     def _progress(self, event: JsonObject) -> list[object]:
-        return self._formatted("custom", event) if self._wrapping.options.progress else []
-
-    def _formatted(self, mode: str, data: JsonObject | object, interrupts: tuple[Interrupt, ...] = ()) -> list[object]:
-        """A chunk of the outermost graph as LangGraph would write it; none unless the reader has asked for its mode."""
-        if mode not in self._modes:
-            return []
-        if self._options.get("version") == "v2":
-            return [{"type": mode, "ns": (), "data": data, **({"interrupts": interrupts} if mode == "values" else {})}]
-        if interrupts and isinstance(data, dict):
-            data = {**data, "__interrupt__": interrupts}
-        labels = (*([()] if self._options.get("subgraphs") else []), *([mode] if self._names_modes else []))
-        return [(*labels, data) if labels else data]
-
-    def _noted(self, chunk: Any) -> object:  # noqa: ANN401 - its form depends on the options
-        """Keep the outermost graph's last state, which a run that raises does not return, and its last words."""
-        if self._options.get("version") == "v2":
-            labels, data = (chunk["ns"], chunk["type"]), chunk["data"]
-        else:
-            *labels, data = chunk if self._names_modes or self._options.get("subgraphs") else (chunk,)
-        if "values" in self._modes and all(label in ((), "values") for label in labels):
-            self._values = data
-        is_message = "messages" in self._modes and (len(self._modes) == 1 or "messages" in labels)
-        if is_message and isinstance(data[0], AIMessage) and (data[0].text or self._last_said is None):
-            self._last_said = data
-        return chunk
+        return self._chunks.of("custom", event) if self._wrapping.options.progress else []
 
 
 def _open(scope: Scope | None) -> CallScope | None:
+    """Return a scope if its transaction still takes calls. A thread may have inherited one that has ended since."""
     return scope if isinstance(scope, CallScope) and not scope.transaction.is_finished else None
 
 
 def _with_report(result: object, ended: list[Finished]) -> object:
+    """Attach the saga's report to what ``invoke`` returns, if that is a plain dict and the run had its own saga."""
     if isinstance(result, GraphOutput):
         return replace(result, value=_with_report(result.value, ended))
     if not ended or type(result) is not dict:
@@ -400,7 +442,9 @@ class CacheWithoutSteps(BaseCache[object]):
 
     def __init__(self, cache: BaseCache[object], transaction: Transaction) -> None:
         super().__init__(serde=cache.serde)
-        self._cache, self._memo, self._reads = cache, transaction.memo, transaction.reads
+        self._cache = cache
+        self._memo = transaction.memo
+        self._reads = transaction.reads
 
     @override
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
@@ -432,6 +476,7 @@ class CacheWithoutSteps(BaseCache[object]):
         return {key: value for key, value in pairs.items() if is_result(value[0]) and not self._made_steps(key[0])}
 
     def _made_steps(self, namespace: Namespace) -> bool:
+        """Whether the node whose result belongs in a namespace of the cache has made a call in this run."""
         paths = [level.path for entry in self._memo.entries for level in entry.position]
         match namespace:
             case (_, _, node):

@@ -74,13 +74,11 @@ AGENTS = {
         0, Change("agents/graphs/run.py", "if self._was_rejected(error):", "if False:")
     ),
     "an update does not shift the supersteps": SeedMutation(
-        68, Change("agents/graphs/run.py", "if origin.edits or thread.checkpoint_id:", "if False:")
+        68, Change("agents/graphs/joining.py", "if origin.edits or self.thread.checkpoint_id:", "if False:")
     ),
     "a thread does not learn of its rollback": SeedMutation(
         4,
-        Change(
-            "agents/graphs/branches.py", "if report is not None and finished.notice and not (", "if False and not ("
-        ),
+        Change("agents/graphs/branches.py", "if report is not None and _needs_notice(report, finished):", "if False:"),
     ),
     "a repeated request runs again": SeedMutation(
         0,

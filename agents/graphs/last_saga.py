@@ -1,0 +1,359 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false
+"""What a new run does with the saga that its thread's checkpoint names.
+
+New input ends that saga (``catch_up``). Input that resumes the checkpoint's run continues the saga (``resume``), which
+may have ended meanwhile::
+
+    the saga                       the resumed run
+    never began                    begins it, under the same id
+    is open                        takes it over
+    has committed, or was kept     gets the results of its calls; a new call is a step of another saga
+    has stopped after its pivot    finishes the work in a second saga, and then commits both
+    was rolled back                raises ``SagaRolledBack``, unless the checkpoint precedes all of its calls
+"""
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import takewhile
+
+from langgraph.types import StateSnapshot
+
+from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.repeats import continuation_of, report_of_run, rest_of
+from countermand.agents.calls.step import is_for_pending
+from countermand.agents.calls.transaction import Transaction
+from countermand.agents.graphs.threads import REMEMBERED, Origin, Stamp, without_repeats
+from countermand.saga.driven.messages import Ended, Progress
+from countermand.saga.model.errors import CountermandError, SagaRolledBack
+from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.reports import (
+    LASTING,
+    UNFINISHED,
+    Cause,
+    CauseKind,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+    keeps_calls,
+    undid_nothing,
+)
+from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.residuals import awaits_decision
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import revoked_among
+from countermand.saga.requests import next_attempt
+from countermand.tools.langchain import namesakes
+from countermand.tools.langchain.saga_tool import error_in
+
+_NEW_INPUT = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
+_FIRST_PART_UNDONE = Cause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part")
+
+
+async def awaits_provider(transaction: Transaction, state: StateSnapshot, stamp: Stamp) -> bool:
+    """Whether the thread's saga is open, and its run is interrupted for nothing but pending steps."""
+    if not state.interrupts or not all(map(is_for_pending, state.interrupts)):
+        return False
+    last_answers = takewhile(lambda message: message.type != "ai", reversed(state.values["messages"]))
+    if any(map(error_in, last_answers)):
+        # Behind a new message, a parallel call that other middleware has blocked would not count as refused.
+        return False
+    return await is_open(transaction, stamp)
+
+
+async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
+    """Whether a transaction could continue the saga of a checkpoint."""
+    if stamp.saga == transaction.remote.id or transaction.remote.started:
+        # A transaction has one saga, so it can only continue a run that has paused within that saga.
+        return stamp.run in transaction.memo.paused
+    progress = await transaction.saga(stamp.saga).progress()
+    return progress is not None and progress.ended is None
+
+
+async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
+    """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
+    progress = await transaction.saga(stamp.saga).progress()
+    if stamp.finishes:
+        return False
+    if progress is None:
+        return True
+    return progress.ended is not None and progress.ended.report.state in {*LASTING, SagaState.COMPENSATED}
+
+
+def is_unresolved(report: SagaReport) -> bool:
+    """Whether a saga is still being undone, or needs a person."""
+    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+
+
+# New input.
+
+
+async def catch_up(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaReport], Stamp]:
+    """Prepare a thread for new input: end its last saga, and find out what has happened to its earlier ones.
+
+    A rollback may have finished since the thread's last run, or an operator may have revoked a saga. Unless the thread
+    learns of that, its model goes on to tell the user that the flight is booked.
+
+    Returns:
+        The reports for which the thread needs a notice, and the thread's updated stamp.
+    """
+    ended = await _continue_or_end(transaction, stamp)
+    client = await transaction.engine.client()
+    # By saga. Of two reports of one saga, the later one counts.
+    news = {report.id: report for report in ended}
+
+    unresolved: list[str] = []
+    just_unresolved = [report.id for report in ended if is_unresolved(report)]
+    for saga_id in without_repeats(*stamp.unresolved, *just_unresolved):
+        with suppress(SagaNotFound):
+            report = await _current_report(transaction, saga_id)
+            if report.state not in UNFINISHED:
+                news[report.id] = report
+            if report.state in UNFINISHED or await awaits_decision(client, saga_id):
+                unresolved.append(saga_id)
+
+    just_committed = [report.id for report in news.values() if report.steps and report.state in LASTING]
+    committed = [*stamp.committed, *just_committed][-REMEMBERED:]
+    if committed:
+        for revoked in await revoked_among(client, committed):
+            news[revoked.id] = revoked
+            if is_unresolved(revoked):
+                unresolved.append(revoked.id)
+
+    still_committed = tuple(saga_id for saga_id in committed if saga_id not in news or news[saga_id].state in LASTING)
+    stamp = stamp.model_copy(update={"committed": still_committed, "unresolved": tuple(unresolved), "asks": ()})
+    return [report for report in news.values() if _needs_notice(report)], stamp
+
+
+def _needs_notice(report: SagaReport) -> bool:
+    """Whether a saga's end makes the messages of its run untrue."""
+    return report.state is not SagaState.COMMITTED and not undid_nothing(report)
+
+
+async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaReport]:
+    """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
+    remote = transaction.saga(stamp.saga)
+    if stamp.may_stay_open and not transaction.remote.started:
+        progress = await remote.resume()
+        if progress is not None and progress.awaits_message:
+            transaction.earlier = transaction.earlier.merged(stamp.earlier)
+            await _adopt(transaction, remote, progress)
+            return []
+
+    reports: list[SagaReport] = []
+    while ended := await remote.end(_NEW_INPUT):
+        reports.append(ended.report)
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        if not keeps_calls(ended.report):
+            break
+        # The run of a kept saga may have been resumed in another saga, which has written no checkpoint yet.
+        remote = transaction.saga(continuation_of(remote.id))
+    if not reports:
+        # The last run had no saga, so only its stamp says what the thread has spent and read.
+        transaction.earlier = transaction.earlier.merged(stamp.earlier)
+    return reports
+
+
+# A run that is resumed.
+
+
+async def resume(transaction: Transaction, origin: Origin) -> Stamp:
+    """Make the checkpoint's saga the transaction's. If that saga was rolled back, so is the transaction.
+
+    Returns:
+        The thread's updated stamp.
+
+    Raises:
+        CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
+    """
+    stamp = origin.stamp
+    await transaction.engine.client()
+    if transaction.remote.started and (transaction.memo.entries or not await is_over(transaction, stamp)):
+        raise CountermandError(
+            "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
+            "run before the block's first effect, in a block without an idempotency_key"
+        )
+
+    remote = transaction.saga(stamp.saga)
+    progress = await remote.resume()
+    transaction.earlier = transaction.earlier.merged(stamp.earlier)
+    if progress is None:
+        return await _resume_without_saga(transaction, origin)
+    if progress.ended is None:
+        await _resume_open(transaction, stamp, remote, progress)
+        return stamp
+    return await _resume_ended(transaction, origin, progress, progress.ended)
+
+
+async def _resume_without_saga(transaction: Transaction, origin: Origin) -> Stamp:
+    """Resume a run whose saga Temporal does not have: the run had no step, or its history was deleted."""
+    stamp = origin.stamp
+    if stamp.finishes:
+        # The run was to finish a stopped saga, and had no step. So this run tries to finish that saga again.
+        return await resume(transaction, origin.with_stamp(saga=stamp.finishes, finishes=""))
+
+    age = datetime.now(UTC) - origin.written
+    if age > await retention(await transaction.engine.client()):
+        raise CountermandError(
+            "the checkpoint is older than Temporal's retention period, so its effects may have been undone: send "
+            "new input"
+        )
+    if not transaction.remote.started:
+        transaction.remote = transaction.saga(stamp.saga)
+    return stamp
+
+
+async def _resume_open(transaction: Transaction, stamp: Stamp, remote: RemoteSaga, progress: Progress) -> None:
+    """Take over an open saga. Raises ``SagaRolledBack`` if it was to finish a saga that has been undone since."""
+    if stamp.finishes:
+        first_part = await _current_report(transaction, stamp.finishes)
+        is_intact = first_part.state is SagaState.COMMITTED or can_go_forward(first_part)
+        if not is_intact:
+            await remote.end(_FIRST_PART_UNDONE)
+            raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))
+
+    await _adopt(transaction, remote, progress)
+    if not progress.paused:
+        # An earlier resume has crashed before it could tell which of the paused tasks have continued.
+        transaction.memo.unfinished.dismiss_waiting(stamp.run)
+
+
+async def _resume_ended(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
+    """Resume a run whose saga has ended. The table at the top of this module has the cases."""
+    stamp = origin.stamp
+    report = ended.report
+    if _may_have_changed(report):
+        report = await _current_report(transaction, stamp.saga)
+
+    if report.state in LASTING and not _has_dropped_calls(progress):
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        origin = origin.with_stamp(committed=without_repeats(*stamp.committed, stamp.saga))
+        return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
+
+    if can_go_forward(report) and _has_made_all(progress):
+        return await _go_forward(transaction, origin, progress, ended)
+
+    if stamp.finishes:
+        raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))
+
+    if undid_nothing(report) or _precedes_calls(origin, progress):
+        await _start_over(transaction, stamp)
+        return stamp
+
+    if transaction.remote.started:
+        raise SagaRolledBack(report)
+    # With that saga as its own, the transaction reports the rollback as it would any other.
+    transaction.remote = transaction.saga(stamp.saga)
+    transaction.remote.ended = ended.model_copy(update={"report": report})
+    return stamp
+
+
+def _may_have_changed(report: SagaReport) -> bool:
+    """Whether a run has to respect what an operator may have decided about a saga since that has ended."""
+    if keeps_calls(report):
+        return True
+    # After a restore, the run would repeat calls that the operator has accepted.
+    was_restored = report.cause is not None and report.cause.kind is CauseKind.RESTORED
+    return report.state is SagaState.NEEDS_ATTENTION and not was_restored
+
+
+async def _reuse_calls(transaction: Transaction, origin: Origin, progress: Progress, *, is_kept: bool) -> Stamp:
+    """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
+    stamp = origin.stamp
+    continuation = transaction.saga(continuation_of(stamp.saga))
+    if is_kept and await continuation.progress() is not None:
+        # An earlier resume has begun that other saga already.
+        return await resume(transaction, origin.with_stamp(saga=continuation.id))
+
+    if is_kept and not origin.is_named:
+        # The run continues where it has stopped. One that names its checkpoint is a replay.
+        if not transaction.remote.started:
+            transaction.remote = continuation
+        transaction.memo.continue_kept(progress, stamp.saga)
+        transaction.memo.unfinished.dismiss_waiting(stamp.run)
+    else:
+        transaction.memo.load(progress, committed_in=stamp.saga)
+
+    if stamp.finishes:
+        # Its process may have died between the two commits.
+        await transaction.saga(stamp.finishes).finish_by(stamp.saga)
+    return stamp
+
+
+async def _go_forward(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
+    """Let a second saga do the rest of a run that has stopped after its pivot, and so can't be rolled back."""
+    stamp = origin.stamp
+    # Its id is derived from the first saga's, so that runs which resume at the same time share their calls.
+    rest = transaction.saga(rest_of(stamp.saga))
+    if await rest.progress() is not None:
+        return await resume(transaction, origin.with_stamp(saga=rest.id, finishes=stamp.saga))
+
+    transaction.remote = rest
+    transaction.earlier = transaction.earlier.merged(ended.session)
+    transaction.carried = ended.carried.renamed(namesakes.new_names())
+    transaction.memo.load(progress, finishes=stamp.saga)
+    transaction.continue_for(progress.principal)
+    return stamp.model_copy(update={"unresolved": without_repeats(*stamp.unresolved, stamp.saga)})
+
+
+async def _start_over(transaction: Transaction, stamp: Stamp) -> None:
+    """Let a run begin another saga. If the last one had a key, a later delivery of that request must find this one."""
+    if not stamp.saga.startswith(REQUEST) or transaction.remote.started:
+        return
+    attempt = transaction.saga(next_attempt(stamp.saga))
+    if await attempt.progress() is None:
+        transaction.remote = attempt
+
+
+async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
+    """Make an open saga the transaction's, with its calls and its principal, and keep its lease from now on."""
+    transaction.remote = remote
+    remote.started = True
+    transaction.memo.load(progress)
+    # If the run was cancelled meanwhile, the lease has to run out.
+    if not transaction.is_finished:
+        await remote.hold()
+    transaction.continue_for(progress.principal)
+
+
+async def _current_report(transaction: Transaction, saga_id: str) -> SagaReport:
+    saga = await read_saga(await transaction.engine.client(), saga_id)
+    return saga.as_report()
+
+
+def _has_dropped_calls(progress: Progress) -> bool:
+    """Whether a kept saga has dropped a queued call. Its graph takes that call for made, and would not repeat it."""
+    if progress.ended is None or not keeps_calls(progress.ended.report):
+        return False
+    queued = [entry for entry in CallMemo.of(progress).entries if entry.queued and not entry.committed_in]
+    return any(entry.identity not in progress.done and not entry.refusal for entry in queued)
+
+
+def _has_made_all(progress: Progress) -> bool:
+    """Whether each call that the run counts as done has had its effect; a queued one may have been dropped."""
+    memo = CallMemo.of(progress)
+    if memo.finishes:
+        # This saga is itself the second part of a run, and a run has at most two.
+        return False
+    return all(entry.identity in progress.done or entry.committed_in for entry in memo.effects())
+
+
+def _precedes_calls(origin: Origin, progress: Progress) -> bool:
+    """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
+    if progress.ended is None or progress.ended.report.state is not SagaState.COMPENSATED:
+        return False
+    memo = CallMemo.of(progress)
+    if memo.continues_kept:
+        return False
+    # A checkpoint also holds the results of the next superstep's finished tasks.
+    last_known_step = origin.step + 1 + origin.edits
+
+    def is_later(entry: Entry) -> bool:
+        if not entry.position:
+            return False
+        outermost = entry.position[0]
+        return outermost.graph == origin.stamp.run and outermost.step > last_known_step
+
+    return all(map(is_later, memo.entries))
