@@ -94,7 +94,7 @@ async def catch_up(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRep
     """Prepare a thread for new input: end its last saga, and find out what has happened to its earlier ones.
 
     A rollback may have finished since the thread's last run, or an operator may have revoked a saga. Unless the thread
-    learns of that, its model goes on to tell the user that the flight is booked.
+    learns of that, its model still tells the user that the flight is booked.
 
     Returns:
         The reports for which the thread needs a notice, and the thread's updated stamp.

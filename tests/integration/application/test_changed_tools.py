@@ -134,7 +134,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
         shop.paid.remove(result)
 
     def release(tool: Any) -> Any:
-        def pay_and_ask(_state: MessagesState) -> None:
+        def pay_and_ask(state: MessagesState) -> None:
             tool.invoke(dict.fromkeys(tool.args, "fare"))
             interrupt("Anything else?")
 
@@ -145,7 +145,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
 
     pay.__name__ = shop.old
     with_item = compensable(undo=refund)(pay)
-    with_what = shop.payment_tool(shop.old)
+    with_what: Any = shop.payment_tool(shop.old)
     shop.sagas.add(with_what)
     release(with_what).invoke(GO, THREAD)
 
@@ -158,7 +158,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
 
 def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
     def release(tool: BaseTool) -> Any:
-        def pay(_state: MessagesState) -> None:
+        def pay(state: MessagesState) -> None:
             tool.invoke({"what": "fare"})
 
         return shop.sagas.wrap(StateGraph(MessagesState).add_node(pay).add_edge(START, "pay").compile(shop.saver))
