@@ -1,4 +1,14 @@
-"""Delivers completions, which may come early, twice, out of order or late, and also while no worker runs."""
+"""Delivers completions, which may come early, twice, out of order or late, and also while no worker runs.
+
+A *completion* is a provider's report that a pending call or undo has ended. Say a bank accepts a transfer, and its
+webhook reports the result an hour later. ``complete`` starts a ``CompletionDelivery`` workflow, so that Temporal keeps
+the report whatever happens next. What the delivery does depends on the step:
+
+- The step waits for the report: it gets it (``applied``).
+- The step is busy, or no worker runs: the delivery is retried (``queued``).
+- The step has ended, and the report changes nothing (``ignored``).
+- The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
+"""
 
 import asyncio
 import json
@@ -57,11 +67,11 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
     Args:
         client: Connected with ``CountermandPlugin``; it needs no tools.
         completion: Which call or undo has ended, and how.
-        signer: Signs it, for a saga with ``SagaOptions.approver``.
+        signer: Signs the completion, for a saga with ``SagaOptions.approver``.
 
     Returns:
         ``applied``: the step waited for it. ``queued``: it is stored until the step, or a worker, is ready.
-        ``ignored``: the step was settled before. ``reopened``: it contradicts a rollback, which now continues.
+        ``ignored``: the step had ended before. ``reopened``: it contradicts a rollback, which now continues.
 
     Raises:
         InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
@@ -69,9 +79,7 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
     if signer is not None:
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
     saga, _ = await _find_step(client, completion)
-    # A hint that is sent again may be about another change.
-    name = uuid.uuid4().hex if completion.status == "changed" else digest(completion.model_dump(mode="json"))[-32:]
-    handle = client.get_workflow_handle_for(CompletionDelivery.run, f"{COMPLETION}{step_of(completion)}/{name}")
+    handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
             CompletionDelivery.run,
@@ -88,6 +96,14 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
         raise InvalidCompletion(getattr(error.cause, "message", str(error.cause))) from error
 
 
+def _delivery_id(completion: Completion) -> str:
+    """The id of a completion's workflow. A repeat has the same id, and so gets the first receipt."""
+    # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
+    is_hint = completion.status == "changed"
+    name = uuid.uuid4().hex if is_hint else digest(completion.model_dump(mode="json"))[-32:]
+    return f"{COMPLETION}{step_of(completion)}/{name}"
+
+
 @workflow.defn(name="CompletionDelivery")
 class CompletionDelivery:
     """Delivers a completion. It returns quickly, since the provider may not answer the pending call until it does."""
@@ -96,19 +112,21 @@ class CompletionDelivery:
     async def run(self, completion: Completion) -> Receipt:
         """Deliver the completion now, or start a child workflow that retries until the step is ready."""
         info = workflow.info()
+        is_retrying_child = info.parent is not None
         try:
             return await workflow.execute_activity(
                 deliver_completion,
                 completion,
                 start_to_close_timeout=timedelta(minutes=1),
                 heartbeat_timeout=HEARTBEAT_TIMEOUT,
-                retry_policy=_PATIENTLY if info.parent else _BRIEFLY,
+                retry_policy=_PATIENTLY if is_retrying_child else _BRIEFLY,
             )
         except ActivityError as error:
             if isinstance(error.cause, ApplicationError) and error.cause.non_retryable:
                 raise error.cause from None
-            if info.parent:
+            if is_retrying_child:
                 raise
+
         await workflow.start_child_workflow(
             CompletionDelivery.run,
             completion,
@@ -129,30 +147,47 @@ async def deliver_completion(completion: Completion) -> Receipt:
 
 
 async def _deliver(client: Client, completion: Completion) -> Receipt:
+    """Give a completion to the step that waits for it. If none does, correct the ended step if that is necessary."""
     saga, step = await _find_step(client, completion)
-    check_signature(completion, (await inherited_options(client, saga.id, SagaOptions())).approver)
+    options = await inherited_options(client, saga.id, SagaOptions())
+    check_signature(completion, options.approver)
     tool = served_tools().named(step.tool)
     delivery = Delivery(completion=completion, result=_validated(tool, completion.result))
+
     if await _offer(client, delivery):
         return "applied"
     if completion.status == "changed":
+        # A hint has no outcome with which to correct a step.
         return "ignored"
-    # The step may have ended since it was read.
+    return await _correct_ended_step(client, tool, delivery)
+
+
+async def _correct_ended_step(client: Client, tool: AnyTool, delivery: Delivery) -> Receipt:
+    """Act on a completion that no workflow waits for. If it contradicts the saga's rollback, reopen its step."""
+    completion = delivery.completion
+    # The step is read again, because it may have ended while the completion was offered.
     saga, step = await _find_step(client, completion)
-    if not completion.undo and (step.outcome is Outcome.DONE or tool.effect is Effect.READ):
+    call_needs_no_correction = step.outcome is Outcome.DONE or tool.effect is Effect.READ
+    if call_needs_no_correction and not completion.undo:
         return "ignored"
-    if saga.running or (saga.state in UNFINISHED and saga.residuals is None):
+    awaits_recovery = saga.state in UNFINISHED and saga.residuals is None
+    if saga.running or awaits_recovery:
         raise _not_yet()
+
     corrected = _after_undo(step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
     if corrected is None:
         return "ignored"
-    await reopen_step(client, saga, corrected, f"{step.tool}: {completion.failure or 'it had its effect late'}")
+    what_happened = completion.failure or "it had its effect late"
+    await reopen_step(client, saga, corrected, f"{step.tool}: {what_happened}")
     return "reopened"
 
 
 async def _find_step(client: Client, completion: Completion) -> tuple[RecordedSaga, RecordedStep]:
-    saga = await read_recorded_saga(client, step_of(completion).saga_id)
-    step = next((step for step in saga.steps if step.call.step_key == str(step_of(completion))), None) if saga else None
+    """Read the saga and the step that a completion is about. Raises ``InvalidCompletion``."""
+    key = step_of(completion)
+    saga = await read_recorded_saga(client, key.saga_id)
+    steps = saga.steps if saga else ()
+    step = next((step for step in steps if step.call.step_key == str(key)), None)
     if saga is None or step is None:
         raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
     if completion.undo and step.compensation is Compensation.NONE:
@@ -161,6 +196,7 @@ async def _find_step(client: Client, completion: Completion) -> tuple[RecordedSa
 
 
 def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
+    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it does not fit the tool."""
     if result is None:
         return None
     try:
@@ -175,19 +211,23 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
 async def _offer(client: Client, delivery: Delivery) -> bool:
     """Send a completion to each of the saga's workflows in start order; return True once one accepts it."""
     for workflow_id in workflow_ids_of(step_of(delivery.completion).saga_id):
+        handle = client.get_workflow_handle(workflow_id)
         try:
-            if await if_found(client.get_workflow_handle(workflow_id).execute_update(COMPLETE, delivery)):
+            if await if_found(handle.execute_update(COMPLETE, delivery)):
                 return True
         except WorkflowUpdateFailedError as error:
             rejection = error.cause if isinstance(error.cause, ApplicationError) else _not_yet()
+            if rejection.type == NOT_AWAITED:
+                # A later workflow may have taken the step over.
+                continue
             if rejection.type == INVALID:
                 raise InvalidCompletion(rejection.message) from None
-            if rejection.type != NOT_AWAITED:
-                raise _not_yet() from None
+            raise _not_yet() from None
     return False
 
 
 def _not_yet() -> ApplicationError:
+    """The error that makes Temporal retry the delivery."""
     return ApplicationError("its step is busy", type=NOT_YET, category=ApplicationErrorCategory.BENIGN)
 
 
@@ -195,25 +235,45 @@ def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | No
     """Return the step with its undo marked failed, if a done undo (a refund, say) is reported failed; else None."""
     if not completion.failure or step.compensation is not Compensation.DONE:
         return None
-    failed = {"compensation": Compensation.FAILED, "failed_undo": step.undo_ended, "message": completion.failure}
-    return step.model_copy(update={**failed, "check": None, "stray_attempt": False})
+    changes = {
+        "compensation": Compensation.FAILED,
+        # This gives the next undo a new key. Under the old key, the provider would repeat its old answer.
+        "failed_undo": step.undo_ended,
+        "message": completion.failure,
+        "check": None,
+        "stray_attempt": False,
+    }
+    return step.model_copy(update=changes)
 
 
 def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery: Delivery) -> RecordedStep | None:
     """Return the step corrected by a completion that came after the saga gave up the call; None if nothing changes."""
     check_reference(delivery.completion, step.call.reference)
-    identified, undone = tool.undoes_without_result(step.call), step.compensation is Compensation.DONE
     if step.outcome is Outcome.REFUSED and step.call.reference is None:
         raise InvalidCompletion(f"step {step.no} of {saga.id} was refused, and has never been pending")
     if delivery.result is None:
-        held = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-        refused = {"outcome": Outcome.REFUSED, "compensation": Compensation.NOOP, "stray_attempt": False}
-        return step.model_copy(update=refused) if held and not (identified or undone) else None
-    # Either no effect can follow the undo, or the undo follows the probe that finds this very effect.
-    found_by_probe = not identified and (undone or step.compensation is Compensation.PENDING)
-    if found_by_probe or (tool.fenced and step.compensation is not Compensation.NONE):
+        return _after_failed_call(saga, step, tool)
+
+    if tool.fenced and step.compensation is not Compensation.NONE:
+        # The provider lets no effect follow this tool's undo.
+        return None
+    undo_follows_probe = not tool.undoes_without_result(step.call)
+    if undo_follows_probe and step.compensation in {Compensation.DONE, Compensation.PENDING}:
+        # The undo is given what the probe finds, which is this very effect.
         return None
     return landed(step, tool, delivery.result)
+
+
+def _after_failed_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> RecordedStep | None:
+    """Return the step as refused, if it is a residual only because its call's outcome was unknown; otherwise None."""
+    has_open_residuals = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+    if not has_open_residuals:
+        return None
+    if tool.undoes_without_result(step.call) or step.compensation is Compensation.DONE:
+        # The undo does not depend on the call's outcome, or is done already.
+        return None
+    changes = {"outcome": Outcome.REFUSED, "compensation": Compensation.NOOP, "stray_attempt": False}
+    return step.model_copy(update=changes)
 
 
 # Undoes an effect that was reported after its attempt was abandoned, unless the saga keeps the step.
@@ -222,15 +282,20 @@ def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery:
 @activity.defn(name=HOLD_LATE)
 async def hold_late_result(late: LateResult) -> None:
     """Make a late effect a residual. It fails, and so is retried, while the saga may still undo the effect itself."""
-    client, saga_id = activity.client(), late.call.saga_id
+    client = activity.client()
+    saga_id = late.call.saga_id
     saga = await read_recorded_saga(client, saga_id)
     if saga is None:
         raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
-    if saga.state in UNFINISHED or (saga.running and saga.state not in LASTING and not saga.residuals):
+
+    is_still_closing = saga.running and saga.state not in LASTING and not saga.residuals
+    if saga.state in UNFINISHED or is_still_closing:
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
+
     for step in await all_steps(client, saga_id, late.call.execution):
         tool = served_tools().named(late.tool)
-        if (step.no, step.tool) == (late.call.step_no, late.tool) and _is_unwanted(step, tool, saga.state):
+        is_late_step = step.no == late.call.step_no and step.tool == late.tool
+        if is_late_step and _is_unwanted(step, tool, saga.state):
             await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
 
 
@@ -249,14 +314,14 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
 def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> bool:
     """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
-        # The probes of a recovery, or of the residuals' workflow, are not part of the step.
-        given_up = step.outcome is Outcome.UNKNOWN and state in {
-            SagaState.COMPENSATED,
-            SagaState.KEPT,
-            SagaState.NEEDS_ATTENTION,
-        }
-        return given_up or step.probe is ProbeAnswer.NOT_LANDED
+        # The saga has ended without this irreversible effect if a probe did not find it. The step shows only the probes
+        # of the saga's own workflow; after those of a recovery or the residuals workflow, it still reads as unknown.
+        ended_without_commit = state in {SagaState.COMPENSATED, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
+        was_given_up = step.outcome is Outcome.UNKNOWN and ended_without_commit
+        return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
     if step.compensation is Compensation.DONE:
+        # A tool that is not retried had one attempt, so this is the effect that was undone. Of several attempts, one
+        # may have landed after the undo.
         return tool.repeatable
     return step.compensation is not Compensation.NONE
 
@@ -268,6 +333,7 @@ def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedSte
         "result": result,
         "compensation": Compensation.PENDING if tool.undo else Compensation.NONE,
         "check": None,
+        # An undo that found nothing has used up its key, since the provider would repeat that answer.
         "failed_undo": step.undo_ended if step.compensation is Compensation.NOOP else None,
         "message": "",
     }

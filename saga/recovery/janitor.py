@@ -1,4 +1,11 @@
-"""The janitor finds the sagas whose workflow closed before they ended, and recovers them."""
+"""The janitor finds the sagas whose workflow closed before they ended, and recovers them.
+
+A workflow that is terminated, or times out, runs no more code, so it can't roll its saga back. Say an operator
+terminates an order after its card was charged. Temporal then lists a closed workflow whose ``SagaState`` is still
+``open``. The next sweep finds that workflow, and starts ``recover/<saga id>``, which refunds the charge.
+
+A Temporal Schedule starts a sweep every few seconds. A sweep also reports stuck workflows, and deletes expired records.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -92,14 +99,8 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     An error with one saga does not stop the others: it is in ``problems``, and the next sweep tries again.
     """
     began = datetime.now(UTC)
-    query = LEFT_UNFINISHED
-    if look.since is not None:
-        query += f" AND CloseTime >= '{look.since.isoformat()}'"
-    if look.saga_id is not None:
-        query += f" AND WorkflowId IN ({', '.join(map(quoted, workflow_ids_of(look.saga_id)))})"
-    candidates: dict[str, list[WorkflowExecution]] = {}
-    async for run in client.list_workflows(query):
-        candidates.setdefault(saga_id_of(run.id), []).append(run)
+    candidates = await _closed_runs_by_saga(client, look)
+
     recovered: list[str] = []
     problems: list[str] = []
     for saga_id in sorted(candidates):
@@ -109,10 +110,13 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
             for run in candidates[saga_id]:
                 if await recover_superseded(client, run, look.options):
                     recovered.append(saga_id)
-                if run.status in CUT_OFF and run.typed_search_attributes.get(SAGA_STATE) != SagaState.OPEN:
+                # A saga that had ended may have been cut off before its entries reached the audit log.
+                was_open = run.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
+                if run.status in CUT_OFF and not was_open:
                     await resume_append(client, run)
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")
+
     stuck = await stuck_workflows(client, everything=look.since is None)
     return Sweep(
         began=began,
@@ -123,19 +127,34 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     )
 
 
+async def _closed_runs_by_saga(client: Client, look: SweepInput) -> dict[str, list[WorkflowExecution]]:
+    """List the closed workflow runs whose saga may not have ended, by the saga's id."""
+    query = LEFT_UNFINISHED
+    if look.since is not None:
+        query += f" AND CloseTime >= '{look.since.isoformat()}'"
+    if look.saga_id is not None:
+        workflow_ids = ", ".join(map(quoted, workflow_ids_of(look.saga_id)))
+        query += f" AND WorkflowId IN ({workflow_ids})"
+
+    runs: dict[str, list[WorkflowExecution]] = {}
+    async for run in client.list_workflows(query):
+        runs.setdefault(saga_id_of(run.id), []).append(run)
+    return runs
+
+
 @activity.defn(name="sweep")
 async def sweep_activity(look: SweepInput) -> Sweep:
     """``sweep`` as an activity of the janitor's workflow."""
     async with heartbeats():
         swept = await sweep(activity.client(), look)
         await _delete_expired_records(activity.client())
-    await _measure(activity.client(), swept)
+    await _publish_gauges(activity.client(), swept)
     for alert in (*swept.problems, *swept.stuck):
         activity.logger.error("needs a person: %s", alert)
     return swept
 
 
-async def _measure(client: Client, swept: Sweep) -> None:
+async def _publish_gauges(client: Client, swept: Sweep) -> None:
     """Publish the sweep's and the backlog's gauges. Across workers, only those of the newest sweep are current."""
     meter = activity.metric_meter()
     began = int(swept.began.timestamp())
@@ -174,15 +193,18 @@ class Janitor:
             if workflow.has_last_completion_result():
                 last = workflow.get_last_completion_result(Sweep)
         number = last.number + 1 if last else 1
-        full = last is None or number % FULL_SWEEP_EVERY == 0
-        done = await workflow.execute_activity(
+
+        since = None
+        if last is not None and number % FULL_SWEEP_EVERY != 0:
+            since = last.began - VISIBILITY_LAG
+        swept = await workflow.execute_activity(
             sweep_activity,
-            SweepInput(since=None if full or last is None else last.began - VISIBILITY_LAG, options=options),
+            SweepInput(since=since, options=options),
             start_to_close_timeout=timedelta(minutes=5),
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
             retry_policy=RetryPolicy(maximum_attempts=3),
         )
-        return done.model_copy(update={"number": number})
+        return swept.model_copy(update={"number": number})
 
 
 # The janitor's schedule, which sweeps every few seconds, and its health.
@@ -229,48 +251,77 @@ async def janitor_health(client: Client) -> JanitorHealth:
 async def clock_ahead(client: Client) -> timedelta:
     """How far this machine's clock is ahead of Temporal's, at least; negative if it is behind.
 
-    The next sweep is always due within the schedule's interval by Temporal's clock. A paused janitor has none.
+    By Temporal's clock, the present is always between the previous sweep and the next. So this machine's clock is off
+    by at least its distance from that interval. A paused janitor has no next sweep, and the result is zero.
     """
     janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
     if janitor is None or janitor.schedule.state.paused or not janitor.info.next_action_times:
         return timedelta()
-    due, now = janitor.info.next_action_times[0], datetime.now(UTC)
-    return max(now - due, timedelta()) or min(now - due + janitor.schedule.spec.intervals[0].every, timedelta())
+    next_sweep = janitor.info.next_action_times[0]
+    now = datetime.now(UTC)
+    if now > next_sweep:
+        return now - next_sweep
+    previous_sweep = next_sweep - janitor.schedule.spec.intervals[0].every
+    if now < previous_sweep:
+        return now - previous_sweep
+    return timedelta()
 
 
 # Recovers a saga that was cut off, and whose workflow id was used again before the janitor found it.
 
 
 async def recover_superseded(client: Client, run: WorkflowExecution, options: SagaOptions) -> bool:
-    """Roll back an earlier execution of an id, as the saga ``<id>:<execution>``; returns whether that was started."""
+    """Roll back an earlier execution of a workflow id, as the saga ``<id>:<execution>``. Returns whether that began.
+
+    Say ``order-7`` is terminated, and a new ``order-7`` starts before the next sweep. ``recover`` looks only at the
+    newest run, so it would miss the effects of the first.
+    """
     state = SagaState(run.typed_search_attributes.get(SAGA_STATE, SagaState.OPEN))
-    if run.status is None or run.status not in CUT_OFF or state not in UNFINISHED or run.id != saga_id_of(run.id):
+    is_sagas_own_workflow = run.id == saga_id_of(run.id)
+    was_lost = is_sagas_own_workflow and run.status in CUT_OFF and state in UNFINISHED
+    if run.status is None or not was_lost:
         return False
+
     execution = await read_execution(client, run.id, run.run_id)
-    if execution in {None, await read_execution(client, run.id)} or await _was_reset(client, run, execution):
+    if not await _is_superseded(client, run, execution):
         return False
+    # After a restore, only a person may start an undo.
     if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
         return False
+
     steps = await all_steps(client, run.id, execution)
     if all(Step.of(step, tools_of(client)).leaves_no_effect for step in steps):
         return False
-    if await was_held(client, f"{run.id}:{execution}"):
+    saga_id = f"{run.id}:{execution}"
+    if await was_held(client, saga_id):
+        # A restore came after this execution's recovery had begun under that id.
         return False
+
+    closed_as = run.status.name.lower()
     start = UndoSagaInput(
-        saga_id=f"{run.id}:{execution}",
-        reason=f"the saga's workflow was {run.status.name.lower()}, and its id was used again",
-        why=Lost(closed_as=run.status.name.lower(), found=state),
+        saga_id=saga_id,
+        reason=f"the saga's workflow was {closed_as}, and its id was used again",
+        why=Lost(closed_as=closed_as, found=state),
         steps=slim(steps),
         options=await inherited_options(client, run.id, options),
     )
     return await start_undo(client, start, run.task_queue)
 
 
-async def _was_reset(client: Client, run: WorkflowExecution, execution: str | None) -> bool:
-    """Whether a later run continued the same execution; it may have committed."""
+async def _is_superseded(client: Client, run: WorkflowExecution, execution: str | None) -> bool:
+    """Whether a closed run was the last of its ``execution``, and another execution has its workflow id now."""
+    newest_execution = await read_execution(client, run.id)
+    if execution is None or execution == newest_execution:
+        return False
+    return not await _was_reset(client, run, execution)
+
+
+async def _was_reset(client: Client, run: WorkflowExecution, execution: str) -> bool:
+    """Whether a later run continued the same execution. That run may have committed the saga."""
+    ended = run.close_time or run.start_time
     async for other in client.list_workflows(f"WorkflowId = {quoted(run.id)}"):
-        later = other.close_time is None or other.close_time > (run.close_time or run.start_time)
-        if later and await read_execution(client, run.id, other.run_id) == execution:
+        is_later = other.close_time is None or other.close_time > ended
+        if is_later and await read_execution(client, run.id, other.run_id) == execution:
             return True
     return False
 

@@ -14,7 +14,7 @@ RETENTION_AT_LEAST = timedelta(days=7)
 
 
 async def register_search_attributes(client: Client) -> bool:
-    """Register the search attributes that are missing; returns whether any was."""
+    """Register the search attributes that are missing; returns whether any was missing."""
     namespace = client.namespace
     known = await client.operator_service.list_search_attributes(ListSearchAttributesRequest(namespace=namespace))
     keyword = IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD

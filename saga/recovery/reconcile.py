@@ -1,4 +1,10 @@
-"""Reconcile: compare what is in effect at the providers with what the sagas recorded."""
+"""Reconcile: compare what is in effect at the providers with what the sagas recorded.
+
+A saga knows only what its providers answered at the time. Say a refund was reported as done, and failed days later: the
+saga reads ``compensated``, but the charge is in effect. Tools can list their provider's effects, each with its
+idempotency key, and a key names its saga and step. ``reconcile`` looks up each effect's step and each step's effect,
+and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime
@@ -16,7 +22,7 @@ from countermand.saga.model.ids import StepKey, parse_key
 from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.recover import recover
@@ -85,46 +91,74 @@ async def reconcile(
 
 
 async def _compare(client: Client, known: Collection[AnyTool], own_queues: Collection[str]) -> Reconciliation:
+    """Compare the effects that the ``known`` tools list with the sagas. See ``reconcile``."""
     began = datetime.now(UTC)
     tools = tools_of(client)
+    listing_tools = {tool.name for tool in known if tool.monitoring.list_effects is not None}
     async with tools.connected():
-        listing = {
-            tool.name: await tool.monitoring.list_effects()
-            for tool in known
-            if tool.monitoring.list_effects is not None
-        }
-    effects = {(tool, effect.key): effect for tool, listed in listing.items() for effect in listed}
-    named = {saga_id for _, key in effects if (saga_id := _parse_key(key)[0]) is not None}
-    sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
-    gone = {saga_id for saga_id in named - sagas.keys() if await why_gone(client, saga_id)}
-    expired = [effects.pop((tool, key)) for tool, key in [*effects] if _parse_key(key)[0] in gone]
-    others = [saga for saga in sagas.values() if own_queues and saga.task_queue not in own_queues]
-    foreign = {saga.id: sagas.pop(saga.id) for saga in others if not all(tools.find(step.tool) for step in saga.steps)}
-    effects = {(tool, key): effect for (tool, key), effect in effects.items() if _parse_key(key)[0] not in foreign}
-    used = {step.tool for saga in sagas.values() for step in saga.steps}
-    if unknown := {name for name in used if tools.find(name) is None}:
-        # Without these tools their effects can't be listed, and the comparison would be incomplete.
-        raise ToolMissing(*unknown)
-    unlisted = [tools.named(name) for name in sorted(used - listing.keys())]
+        listed = await _list_effects(known)
+
+    named_by_effects = {saga_id for _, key in listed if (saga_id := _saga_id_in(key))}
+    sagas = await read_recorded_sagas(client, named_by_effects | await list_saga_ids(client))
+
+    # An effect can't be compared if its saga's record has expired, or if its saga is another application's.
+    expired_ids = {saga_id for saga_id in named_by_effects - sagas.keys() if await why_gone(client, saga_id)}
+    foreign = {saga.id: saga for saga in sagas.values() if _is_foreign(saga, tools, own_queues)}
+    left_out = expired_ids | foreign.keys()
+    sagas = {saga.id: saga for saga in sagas.values() if saga.id not in foreign}
+    effects = {name: effect for name, effect in listed.items() if _saga_id_in(effect.key) not in left_out}
+
+    used = _names_of_used_tools(sagas.values(), tools)
+    unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
     if more := [tool for tool in unlisted if tool.monitoring.list_effects]:
-        # An application's tools are in no list: only its sagas name them.
+        # These tools of an application were found only through its sagas. Start over, to list effects first.
         return await _compare(client, [*known, *more], own_queues)
-    findings = [
-        finding
-        for (tool, key), effect in effects.items()
-        if (finding := _check_effect(tools.named(tool), effect, sagas.get(_parse_key(key)[0] or ""), began))
-    ]
+
+    findings: list[Finding] = []
+    for (tool_name, key), effect in effects.items():
+        saga = sagas.get(_saga_id_in(key) or "")
+        if finding := _check_effect(tools.named(tool_name), effect, saga, began):
+            findings.append(finding)
     for saga in sagas.values():
-        findings += _missing_effects(saga, listing.keys(), effects.keys(), began)
+        findings += _missing_effects(saga, listing_tools, effects.keys(), began)
+
     return Reconciliation(
         began=began,
         effects=len(effects),
         sagas=len(sagas),
-        expired=len(expired),
+        expired=sum(_saga_id_in(effect.key) in expired_ids for effect in listed.values()),
         unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
         foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
     )
+
+
+async def _list_effects(tools: Iterable[AnyTool]) -> dict[tuple[str, str], ListedEffect]:
+    """Ask the providers for their effects, and return these by their tool's name and their key."""
+    effects: dict[tuple[str, str], ListedEffect] = {}
+    for tool in tools:
+        if tool.monitoring.list_effects is not None:
+            for effect in await tool.monitoring.list_effects():
+                effects[tool.name, effect.key] = effect
+    return effects
+
+
+def _is_foreign(saga: RecordedSaga, tools: Toolset, own_queues: Collection[str]) -> bool:
+    """Whether a saga is another application's: it ran on another task queue, with a tool that this process lacks."""
+    if not own_queues or saga.task_queue in own_queues:
+        return False
+    return any(tools.find(step.tool) is None for step in saga.steps)
+
+
+def _names_of_used_tools(sagas: Iterable[RecordedSaga], tools: Toolset) -> set[str]:
+    """The names of the tools of these sagas' steps. Raises ``ToolMissing`` if one is not in ``tools``."""
+    names: set[str] = set()
+    for saga in sagas:
+        names.update(step.tool for step in saga.steps)
+    if unknown := {name for name in names if tools.find(name) is None}:
+        # Without these tools their effects can't be listed, and the comparison would be incomplete.
+        raise ToolMissing(*unknown)
+    return names
 
 
 async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[str, RecordedSaga]:
@@ -133,28 +167,42 @@ async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[s
     return {saga.id: saga for saga in recorded if saga is not None}
 
 
-def _parse_key(key: str) -> tuple[str | None, int | None]:
-    """The saga and the step of an idempotency key; None for both if the key is not one of Countermand's."""
+def _saga_id_in(key: str) -> str | None:
+    """The saga that an idempotency key names; None if the key is not one of Countermand's."""
     parts = parse_key(key)
-    return (parts.saga_id, parts.step_no) if parts else (None, None)
+    return parts.saga_id if parts else None
+
+
+def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep | None:
+    """Find a saga's step by its key and its tool. After a reset, two tools may have had the same key."""
+    steps = saga.steps if saga else ()
+    return next((step for step in steps if step.call.step_key == key and step.tool == tool), None)
 
 
 def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
-    """What is wrong with an effect that a provider lists, if anything is."""
-    steps = saga.steps if saga else ()
-    step = next((step for step in steps if (step.call.step_key, step.tool) == (effect.key, tool.name)), None)
-    if effect.status is EffectStatus.PASSED_ON or (saga is not None and (saga.running or _was_accepted(saga, step))):
+    """What is wrong with an effect that a provider lists, if anything is. ``began`` is the time of the listing."""
+    if effect.status is EffectStatus.PASSED_ON:
+        # A later call has taken the effect over, as a capture does with a hold.
         return None
-    if saga is None or step is None:
-        detail = (
-            f"the newest execution of saga {saga.id} has no such step"
-            if saga
-            else "no saga with this key has a history (any more)"
-        )
-        return _finding(FindingKind.ORPHAN, tool, effect, detail)
+    if saga is None:
+        return _finding(FindingKind.ORPHAN, tool, effect, "no saga with this key has a history (any more)")
+
+    step = _step_with(saga, effect.key, tool.name)
+    if saga.running or _was_accepted(saga, step):
+        return None
+    if step is None:
+        return _finding(FindingKind.ORPHAN, tool, effect, f"the newest execution of saga {saga.id} has no such step")
+    return _check_against_step(tool, effect, saga, step, began)
+
+
+def _check_against_step(
+    tool: AnyTool, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
+) -> Finding | None:
+    """Compare a listed effect with its step, in a saga that is not running."""
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
-    if _is_residual(saga, step, tool) or (step.undo_ended is not None and step.undo_ended > began):
+    was_undone_since_listing = step.undo_ended is not None and step.undo_ended > began
+    if _is_residual(saga, step, tool) or was_undone_since_listing:
         return None
     if step.compensation is Compensation.DONE:
         return _finding(FindingKind.LATE_FAILURE, tool, effect, "its undo was reported done, but it is still in effect")
@@ -169,65 +217,87 @@ def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
 
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
-    undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
-    is_held = saga.held and saga.state is SagaState.NEEDS_ATTENTION
-    stays = saga.state in LASTING or saga.residuals is SagaState.KEPT or is_held
-    return stays and step.outcome is Outcome.DONE and not undone
+    if step.outcome is not Outcome.DONE or step.compensation in {Compensation.DONE, Compensation.NOOP}:
+        return False
+    if saga.state in LASTING or saga.residuals is SagaState.KEPT:
+        return True
+    # After a restore, the effects stay until a person has decided.
+    return saga.held and saga.state is SagaState.NEEDS_ATTENTION
 
 
 def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
-    """Whether the saga itself reports the step as a residual."""
+    """Whether the saga itself reports the step as a residual. Its listed effect is then no disagreement."""
     if saga.residuals is SagaState.COMPENSATING:
+        # The rollback is still under way.
         return True
     if saga.state in UNFINISHED or step.compensation is Compensation.DONE:
+        # The saga was lost and needs a recovery, or it believes that the effect is gone.
         return False
-    stays = tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
-    return stays or saga.residuals is SagaState.NEEDS_ATTENTION
+    if saga.residuals is SagaState.NEEDS_ATTENTION:
+        return True
+    # An irreversible effect remains after any rollback. Only ``compensated`` claims that there is none.
+    return tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
 
 
 def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Finding | None:
-    total = (step.result or {}).get(tool.money_fields[0] if len(tool.money_fields) == 1 else "total")
-    expected = (total.get("amount"), total.get("currency")) if isinstance(total, dict) else None
-    if effect.amount is None or expected is None or expected == (effect.amount, effect.currency):
+    """Compare an effect's amount with the step's result: its only field of type ``Money``, or else its ``total``."""
+    money_field = tool.money_fields[0] if len(tool.money_fields) == 1 else "total"
+    recorded = (step.result or {}).get(money_field)
+    if effect.amount is None or not isinstance(recorded, dict):
         return None
-    amount, currency = expected
+
+    amount = recorded.get("amount")
+    currency = recorded.get("currency")
+    if amount == effect.amount and currency == effect.currency:
+        return None
     return _finding(FindingKind.AMOUNT_DIFFERS, tool, effect, f"the saga recorded {amount} {currency} in minor units")
 
 
 def _missing_effects(
-    saga: RecordedSaga, listed_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
+    saga: RecordedSaga, listing_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
 ) -> list[Finding]:
-    """The effects that a committed saga keeps and no provider lists."""
+    """The effects that a committed saga keeps and no provider lists. ``listed`` has each effect's tool and key."""
     # Providers need not list older effects.
-    if saga.running or (saga.closed is not None and saga.closed < began - RETENTION_AT_LEAST):
+    is_too_old = saga.closed is not None and saga.closed < began - RETENTION_AT_LEAST
+    if saga.running or is_too_old:
         return []
-    return [
-        Finding(
-            kind=FindingKind.MISSING,
-            tool=step.tool,
-            key=step.call.step_key,
-            saga_id=saga.id,
-            step_no=step.no,
-            id=None,
-            amount=None,
-            currency=None,
-            args=step.args,
-            detail=f"saga {saga.id} {'recorded' if saga.held else 'committed'} it, but the provider does not list it",
-        )
-        for step in saga.steps
-        if step.tool in listed_tools and _keeps(saga, step) and (step.tool, step.call.step_key) not in listed
-        if (ended := step.ended or saga.closed) is not None and ended < began
-    ]
+
+    findings: list[Finding] = []
+    for step in saga.steps:
+        if step.tool not in listing_tools or not _keeps(saga, step):
+            continue
+        ended = step.ended or saga.closed
+        ended_before_listing = ended is not None and ended < began
+        if ended_before_listing and (step.tool, step.call.step_key) not in listed:
+            findings.append(_missing(saga, step))
+    return findings
+
+
+def _missing(saga: RecordedSaga, step: RecordedStep) -> Finding:
+    # A saga that was held after a restore may never have committed.
+    verb = "recorded" if saga.held else "committed"
+    return Finding(
+        kind=FindingKind.MISSING,
+        tool=step.tool,
+        key=step.call.step_key,
+        saga_id=saga.id,
+        step_no=step.no,
+        id=None,
+        amount=None,
+        currency=None,
+        args=step.args,
+        detail=f"saga {saga.id} {verb} it, but the provider does not list it",
+    )
 
 
 def _finding(kind: FindingKind, tool: AnyTool, effect: ListedEffect, detail: str) -> Finding:
-    saga_id, step_no = _parse_key(effect.key)
+    parts = parse_key(effect.key)
     return Finding(
         kind=kind,
         tool=tool.name,
         key=effect.key,
-        saga_id=saga_id,
-        step_no=step_no,
+        saga_id=parts.saga_id if parts else None,
+        step_no=parts.step_no if parts else None,
         id=effect.id,
         amount=effect.amount,
         currency=effect.currency,
@@ -270,15 +340,15 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
     return RepairAction.RECOVER if state in UNFINISHED else RepairAction.HOLD
 
 
-def residuals_of(saga_id: str, findings: Sequence[Finding], account: RecordedSaga | None) -> ResidualsInput:
+def residuals_of(saga_id: str, findings: Sequence[Finding], saga: RecordedSaga | None) -> ResidualsInput:
     """The findings of one saga as residuals. Once they are resolved, a committed saga is committed again."""
-    state = account.state if account else None
+    state = saga.state if saga else None
     if state is None or state not in {*LASTING, SagaState.PARTLY_COMPENSATED}:
         state = SagaState.COMPENSATED
     return ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
-        steps=tuple(_reopened(finding, account) for finding in findings),
+        steps=tuple(_reopened(finding, saga) for finding in findings),
         final_state=state,
     )
 
@@ -295,47 +365,51 @@ async def repair(
         options: The options of the workflows that are started.
     """
     options = options or SagaOptions()
-    accounts = await read_recorded_sagas(
-        client, {finding.saga_id for finding in reconciliation.findings if finding.saga_id is not None}
-    )
+    saga_ids = {finding.saga_id for finding in reconciliation.findings if finding.saga_id is not None}
+    sagas = await read_recorded_sagas(client, saga_ids)
+
     by_hand: list[str] = []
     to_recover: set[str] = set()
     to_hold: dict[str, list[Finding]] = {}
     for finding in reconciliation.findings:
-        saga_id = await _held_as(client, finding, accounts.get(finding.saga_id or ""))
-        account = accounts.get(saga_id)
-        match decide_repair(finding, account.state if account else None):
+        saga_id = await _saga_id_for_repair(client, finding, sagas.get(finding.saga_id or ""))
+        saga = sagas.get(saga_id)
+        match decide_repair(finding, saga.state if saga else None):
             case RepairAction.BY_HAND:
                 by_hand.append(finding.key)
             case RepairAction.RECOVER:
                 to_recover.add(saga_id)
             case RepairAction.HOLD:
                 to_hold.setdefault(saga_id, []).append(finding)
+
     recovered = [saga_id for saga_id in sorted(to_recover) if await recover(client, saga_id, options)]
     for saga_id, findings in sorted(to_hold.items()):
-        account = accounts.get(saga_id)
-        residuals = residuals_of(saga_id, findings, account).model_copy(update={"options": options})
-        await hold(client, residuals, task_queue=account.task_queue if account else task_queue)
+        saga = sagas.get(saga_id)
+        residuals = residuals_of(saga_id, findings, saga).model_copy(update={"options": options})
+        await hold(client, residuals, task_queue=saga.task_queue if saga else task_queue)
     return Repairs(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
 
 
-async def _held_as(client: Client, finding: Finding, account: RecordedSaga | None) -> str:
+async def _saga_id_for_repair(client: Client, finding: Finding, saga: RecordedSaga | None) -> str:
     """Return the saga id under which a finding is repaired.
 
     If Temporal lacks the finding's execution, this is ``<saga>:<execution>``. Another saga may use the plain id, now or
     later, as the next turn of a conversation does after a restore.
     """
-    saga_id, key = finding.saga_id or "", parse_key(finding.key)
-    known = {step.call.execution for step in account.steps} if account else set[str]()
-    if key is None or key.execution in {"", *known} or key.execution == await read_execution(client, saga_id):
+    saga_id = finding.saga_id or ""
+    key = parse_key(finding.key)
+    if key is None or not key.execution:
+        return saga_id
+    if saga and any(step.call.execution == key.execution for step in saga.steps):
+        return saga_id
+    if key.execution == await read_execution(client, saga_id):
         return saga_id
     return f"{saga_id}:{key.execution}"
 
 
-def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:
+def _reopened(finding: Finding, saga: RecordedSaga | None) -> RecordedStep:
     """The finding's step, to be undone: from the saga's history, or from the provider's listing if it has none."""
-    steps = account.steps if account else ()
-    step = next((step for step in steps if (step.call.step_key, step.tool) == (finding.key, finding.tool)), None)
+    step = _step_with(saga, finding.key, finding.tool)
     if step is None:
         parts = parse_key(finding.key) or StepKey("", "", 1)
         call = StepContext(**parts._asdict(), key=finding.key)
@@ -353,6 +427,7 @@ def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:
         "compensation": Compensation.NONE,
         "check": None,
         "stray_attempt": False,
+        # This gives the next undo a new key. Under the old key, the provider would report the failed undo as done.
         "failed_undo": step.undo_ended if finding.kind is FindingKind.LATE_FAILURE else None,
         "message": finding.detail,
     }

@@ -1,4 +1,9 @@
-"""Recover one saga: look at its workflows, decide what is missing, and start it."""
+"""Recover one saga: look at its workflows, decide what is missing, and start it.
+
+A saga has up to four workflows: its own, and those of its recovery, its revocation and its residuals. Any of them can
+be terminated. If the saga's own workflow was terminated while the saga was open, a recovery is started. If that
+recovery is terminated in turn, the next call finds the saga still unfinished, and starts another.
+"""
 
 import asyncio
 from dataclasses import dataclass
@@ -17,7 +22,7 @@ from countermand.saga.history.runs import (
     inherited_options,
 )
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
+from countermand.saga.model.ids import workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaState
 from countermand.saga.model.toolset import Toolset
@@ -31,9 +36,11 @@ from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, resume_revo
 class SagaSnapshot:
     """The newest run of each of a saga's workflows: its status, or None if the workflow does not exist.
 
-    ``state``: the saga's state, from its own workflow or from a recovery that completed after it. ``returned``: that
-    workflow was not terminated or timed out, so it has handed any unfinished rollback to the residuals workflow.
-    ``held``: the saga was held after a restore, so only a person may undo it.
+    Attributes:
+        state: The saga's state, from its own workflow or from a recovery that completed after it.
+        returned: That workflow was neither terminated nor timed out, so it has handed any unfinished rollback to the
+            residuals workflow.
+        held: The saga was held after a restore, so only a person may undo it.
     """
 
     saga: WorkflowExecutionStatus | None = None
@@ -60,25 +67,34 @@ class RecoveryAction(Enum):
 
 def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
     """Decide what a saga needs to reach its end."""
-    running, completed = WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED
     if snapshot.held:
         return RecoveryAction.RESUME_RESIDUALS if snapshot.residuals in CUT_OFF else RecoveryAction.NONE
+
     if snapshot.saga is not None:
-        # A reset leaves a closed run next to a running one.
-        if running in {snapshot.saga, snapshot.recovery}:
+        # The janitor also finds the closed run that a reset leaves next to a running one.
+        if WorkflowExecutionStatus.RUNNING in {snapshot.saga, snapshot.recovery}:
             return RecoveryAction.NONE
-        healing = snapshot.state is SagaState.COMPENSATING and snapshot.returned and snapshot.residuals is not None
-        if snapshot.state in UNFINISHED and not healing:
+        if snapshot.state in UNFINISHED and not _has_handed_over_rollback(snapshot):
             return RecoveryAction.ROLL_BACK
-    # Checked even if the saga's history is gone: a saga can be revoked from its record.
-    if snapshot.revocation not in {None, running, completed}:
+    return _decide_for_later_workflows(snapshot)
+
+
+def _has_handed_over_rollback(snapshot: SagaSnapshot) -> bool:
+    """Whether a saga reads ``compensating`` only because its residuals workflow is finishing the rollback."""
+    return snapshot.state is SagaState.COMPENSATING and snapshot.returned and snapshot.residuals is not None
+
+
+def _decide_for_later_workflows(snapshot: SagaSnapshot) -> RecoveryAction:
+    """Decide for a saga that needs no rollback. Its history may be gone: a saga can be revoked from its record."""
+    if snapshot.revocation not in {None, WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED}:
         return RecoveryAction.RESUME_REVOCATION
     if snapshot.residuals in CUT_OFF:
         return RecoveryAction.RESUME_RESIDUALS
-    not_held = (
-        snapshot.state is SagaState.NEEDS_ATTENTION and snapshot.saga is not completed and snapshot.residuals is None
-    )
-    return RecoveryAction.HOLD_RESIDUALS if not_held else RecoveryAction.NONE
+
+    closed_before_handover = snapshot.saga is not WorkflowExecutionStatus.COMPLETED and snapshot.residuals is None
+    if snapshot.state is SagaState.NEEDS_ATTENTION and closed_before_handover:
+        return RecoveryAction.HOLD_RESIDUALS
+    return RecoveryAction.NONE
 
 
 async def recover(client: Client, saga_id: str, options: SagaOptions | None = None) -> bool:
@@ -104,8 +120,8 @@ async def recover(client: Client, saga_id: str, options: SagaOptions | None = No
 
 async def read_snapshot(client: Client, saga_id: str) -> SagaSnapshot:
     """What Temporal knows of a saga's workflows now."""
-    ids = (saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}")
-    saga, recovery, revocation, residuals = await asyncio.gather(*(describe_workflow(client, name) for name in ids))
+    describing = [describe_workflow(client, workflow_id) for workflow_id in workflow_ids_of(saga_id)]
+    saga, recovery, revocation, residuals = await asyncio.gather(*describing)
     return SagaSnapshot(
         saga=saga.status if saga else None,
         recovery=recovery.status if recovery else None,
@@ -124,7 +140,8 @@ async def _planned_irreversible(client: Client, saga_id: str, workflow_type: str
     """How many irreversible steps make the saga complete; None if only its own code could tell."""
     if workflow_type != PLANNED_SAGA:
         return None
-    return (await read_start_input(client, saga_id, Plan)).irreversible_steps(tools)
+    plan = await read_start_input(client, saga_id, Plan)
+    return plan.irreversible_steps(tools)
 
 
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
@@ -135,6 +152,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         raise ToolMissing(*missing)
     if not steps:
         return False
+
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     lost = Lost(
         closed_as=status,
@@ -152,10 +170,11 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
 async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the residuals workflow for a saga whose own workflow closed before it could do so."""
     tools = await tools_for(client, saga_id)
+    steps = await all_steps(client, saga_id)
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"),
-        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools).leaves_no_effect),
+        steps=tuple(step for step in steps if not Step.of(step, tools).leaves_no_effect),
         options=options,
     )
     await hold(client, residuals, task_queue=snapshot.task_queue)

@@ -37,10 +37,14 @@ class ResidualsUnresponsive(CountermandError):
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
     """Add steps to a saga's residuals workflow, starting it if it is not running."""
-    steps, held = slim(residuals.steps), await was_held(client, residuals.saga_id)
+    steps = slim(residuals.steps)
+    held = await was_held(client, residuals.saga_id)
     if held:
         # After a restore, only a person may start an undo, whatever is learned about the steps.
-        steps = (*(for_a_person(step) for step in steps if step.tool != AFTER_BACKUP.name), after_backup(steps[0].call))
+        real_steps = [for_a_person(step) for step in steps if step.tool != AFTER_BACKUP.name]
+        # The placeholder for what the saga did after the backup keeps the rollback from ending by itself.
+        steps = (*real_steps, after_backup(steps[0].call))
+    # A new workflow gets the steps as its input, and a running workflow gets them as the signal.
     await client.start_workflow(
         ResidualsWorkflow.run,
         residuals.model_copy(update={"steps": steps}),
@@ -69,9 +73,11 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         ResidualsUnresponsive: No worker responds.
     """
     if signer is not None:
-        decision = decision.model_copy(update={"signature": sign(decision.signed_content(saga_id), signer)})
+        signature = sign(decision.signed_content(saga_id), signer)
+        decision = decision.model_copy(update={"signature": signature})
     await resume_residuals(client, saga_id)
     await _check_worker(client, saga_id)
+
     handle = client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{saga_id}")
     try:
         decided = await if_found(handle.execute_update("countermand.decide", decision, result_type=Decided))
@@ -79,11 +85,13 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         raise NoSuchResidual(str(error.cause)) from error
     if decided is not None:
         return decided
-    # A closed workflow takes no update: the step may have been settled before.
+
+    # The workflow has closed, so it took no update. If the step was dealt with before, report how.
     report = await if_found(handle.result())
     if report is not None:
         undone = {step.no for step in report.saga.steps if step.undo_no}
-        if decision.step_no in undone | {past.decision.step_no for past in report.decisions}:
+        decided_before = {past.decision.step_no for past in report.decisions}
+        if decision.step_no in undone | decided_before:
             return report.settlement(decision)
     raise NoSuchResidual(f"saga {saga_id!r} has no residuals to decide")
 
@@ -104,11 +112,16 @@ async def settled(client: Client, report: SagaReport) -> SagaReport:
 
 
 async def settled_or_watching(client: Client, report: SagaReport, *, checked: bool = False) -> SagaReport:
-    """Wait as ``settled`` does, but not for a long watch; with ``checked``, for the first check of such a watch."""
+    """Wait as ``settled`` does, but return early if all that is left is a long watch for a late request.
+
+    With ``checked``, return early only after each watched step has had its first check.
+    """
 
     def has_long_watch(latest: SagaReport) -> bool:
+        if not only_watches(latest):
+            return False
         watched = [residual for residual in latest.residuals if residual.status is ResidualStatus.WATCHING]
-        if not only_watches(latest) or (checked and not all(residual.checked for residual in watched)):
+        if checked and not all(residual.checked for residual in watched):
             return False
         soon = datetime.now(UTC) + SHORT_WAIT
         return any(residual.watched_until is None or residual.watched_until > soon for residual in watched)
@@ -117,6 +130,7 @@ async def settled_or_watching(client: Client, report: SagaReport, *, checked: bo
 
 
 async def _follow_rollback(client: Client, report: SagaReport, *, until: Callable[[SagaReport], bool]) -> SagaReport:
+    """Poll a saga's report, with backoff, until its rollback has ended or ``until`` accepts the report."""
     pause = 0.05
     while report.state is SagaState.COMPENSATING and not until(report):
         await asyncio.sleep(pause)
@@ -136,10 +150,13 @@ async def awaits_decision(client: Client, saga_id: str) -> bool:
     held = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
     if held is None or held.status is WorkflowExecutionStatus.COMPLETED:
         return False
-    # The workflow still runs for a moment after the last decision.
     report = await read_residuals(client, held.id)
-    decided = {past.decision.step_no for past in report.decisions if past.settled} if report else set[int]()
-    return report is None or any(residual.step_no not in decided for residual in report.saga.residuals)
+    if report is None:
+        # No worker answers, so the workflow's status is all that is known.
+        return True
+    # The workflow still runs for a moment after the last decision.
+    decided = {past.decision.step_no for past in report.decisions if past.settled}
+    return any(residual.step_no not in decided for residual in report.saga.residuals)
 
 
 async def _check_worker(client: Client, saga_id: str) -> None:
@@ -155,7 +172,10 @@ async def _check_worker(client: Client, saga_id: str) -> None:
 
 
 async def resume_residuals(client: Client, saga_id: str) -> bool:
-    """Resume a saga's residuals workflow if it was terminated or timed out; returns whether it was."""
+    """Resume a saga's residuals workflow if it was terminated or timed out; returns whether it was.
+
+    The workflow is reset to its last completed task, so that it keeps all decisions that were made so far.
+    """
     held = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
     if held is None or held.status not in CUT_OFF:
         return False
@@ -163,8 +183,11 @@ async def resume_residuals(client: Client, saga_id: str) -> bool:
     completed = EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED
     tasks = [event.event_id for event in history.events if event.event_type == completed]
     if not tasks:
-        await hold(client, await read_start_input(client, held.id, ResidualsInput), task_queue=held.task_queue)
+        # No worker had begun the workflow, so there is no point to reset it to. It is started again instead.
+        start = await read_start_input(client, held.id, ResidualsInput)
+        await hold(client, start, task_queue=held.task_queue)
         return True
+
     await client.workflow_service.reset_workflow_execution(
         ResetWorkflowExecutionRequest(
             namespace=client.namespace,

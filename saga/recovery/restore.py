@@ -1,7 +1,10 @@
 """After a restore: stop everything that was under way in the backup, and hold its sagas for a person.
 
-What such a workflow did after the backup is unknown, so neither continuing nor undoing it is safe. Nothing here needs
-a worker or the code of a tool, and every part can be repeated.
+Say a backup is taken at noon, while an order has charged a card. At 12:01 the order ships and commits. After a restore,
+Temporal shows the order open again: continuing it could ship twice, and undoing it would refund a shipped order. What
+a workflow did after the backup is unknown, so a person has to decide.
+
+Nothing here needs a worker or the code of a tool, and every part can be repeated.
 """
 
 import asyncio
@@ -12,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDConflictPolicy
 from temporalio.service import RPCError
@@ -42,7 +46,7 @@ from countermand.saga.recovery.recover import RecoveryAction, decide_recovery, r
 from countermand.saga.recovery.sagas import workflows_of
 
 _RUNNING = WorkflowExecutionStatus.RUNNING
-_SETTLED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+_ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
 _STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "Swarm")
 """The workflows that start sagas."""
@@ -53,7 +57,7 @@ _UNDER_WAY = (
     f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
 )
 
-_NEWS = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
+_DELIVERY_ID = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
 """Matches the id of a workflow that delivers a late result or a completion, and captures its saga's id."""
 
 _APPEND_ARGUMENTS: list[Any] = [SagaEntries, ClosedSaga | None]
@@ -81,7 +85,8 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 
     Temporal still lists a worker for minutes after it has stopped, so this sends each queue a no-op task instead.
     """
-    queues = sorted({task_queue} | {run.task_queue async for run in client.list_workflows(_UNDER_WAY)})
+    busy_queues = {run.task_queue async for run in client.list_workflows(_UNDER_WAY)}
+    queues = sorted({task_queue, *busy_queues})
     tasks = [
         await client.start_workflow(
             StoredData.run,
@@ -95,6 +100,7 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
     await asyncio.sleep(_WORKER_ANSWERS)
     for task in tasks:
         await if_found(task.terminate())
+
     for queue, task in zip(queues, tasks, strict=True):
         async for event in task.fetch_history_events():
             if worker := event.workflow_task_started_event_attributes.identity:
@@ -105,45 +111,77 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 
 
 async def hold_everything(client: Client) -> Held:
-    """Hold every unfinished saga for an operator, and terminate the workflows that could start sagas or effects."""
-    sagas: set[str] = set()
+    """Hold every unfinished saga for an operator, and terminate the workflows that could start sagas or effects.
+
+    Temporal lists a new workflow only after a delay, so this repeats until a round finds nothing left to do.
+    """
+    held: set[str] = set()
     stopped: set[str] = set()
     while True:
         await asyncio.sleep(_LISTED_WITHIN)
-        listed = [run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")]
-        runs = [run for run in await bounded_gather(partial(describe_workflow, client), {*listed}) if run]
-        # A saga may stay open between two turns of its conversation.
-        in_saga = {run.id.rpartition("/")[0] for run in runs if run.workflow_type == "GraphTurn" and _may_act(run)}
-        active = [run for run in runs if _may_act(run, in_saga)]
+        runs = await _unfinished_workflows(client)
+        active = _those_that_may_act(runs)
         starters = {run.id for run in active if run.workflow_type in _STARTERS}
-        ended = [*{saga_id_of(run.id) for run in runs if run.status is not _RUNNING} - sagas]
-        snapshots = await bounded_gather(partial(read_snapshot, client), ended)
-        lost = {
-            id_ for id_, now in zip(ended, snapshots, strict=True) if decide_recovery(now) is not RecoveryAction.NONE
-        }
-        new = (lost | {_saga_of(run.id) for run in active if run.id not in starters}) - sagas
+        others = {run.id for run in active} - starters
+
+        closed_sagas = {saga_id_of(run.id) for run in runs if run.status is not _RUNNING}
+        lost_sagas = await _in_need_of_recovery(client, [*(closed_sagas - held)])
+        active_sagas = {_saga_of(workflow_id) for workflow_id in others}
+        to_hold = (lost_sagas | active_sagas) - held
+        # Holding a saga replaces its residuals workflow, and the new one must keep running.
+        to_stop = {workflow_id for workflow_id in others if not workflow_id.startswith(RESIDUALS)}
+
         await bounded_gather(partial(_stop, client), starters)
-        await bounded_gather(partial(_hold, client), new)
-        # Stop a saga only after holding it, or the janitor could undo it. The hold has replaced its residuals workflow.
-        others = {run.id for run in active if not run.id.startswith(RESIDUALS)} - starters
-        await bounded_gather(partial(_stop, client), others)
-        if not (new or starters or others):
-            return Held(sagas=tuple(sorted(sagas)), stopped=tuple(sorted(stopped)))
-        sagas, stopped = sagas | new, stopped | starters
+        await bounded_gather(partial(_hold, client), to_hold)
+        # A saga is stopped only after it is held, or the janitor could undo it.
+        await bounded_gather(partial(_stop, client), to_stop)
+
+        if not (starters or to_hold or to_stop):
+            return Held(sagas=tuple(sorted(held)), stopped=tuple(sorted(stopped)))
+        held.update(to_hold)
+        stopped.update(starters)
 
 
-def _may_act(run: WorkflowExecutionDescription, in_saga: Collection[str] = ()) -> bool:
-    """Whether a workflow could cause an effect or an undo by itself. A conversation between two sagas can't."""
+async def _unfinished_workflows(client: Client) -> list[WorkflowExecutionDescription]:
+    """Describe the workflows that are under way, and the closed workflows whose saga may not have ended."""
+    listed = {run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")}
+    described = await bounded_gather(partial(describe_workflow, client), listed)
+    return [run for run in described if run]
+
+
+async def _in_need_of_recovery(client: Client, saga_ids: list[str]) -> set[str]:
+    """Select the sagas for which the janitor would start something."""
+    snapshots = await bounded_gather(partial(read_snapshot, client), saga_ids)
+    return {
+        saga_id
+        for saga_id, snapshot in zip(saga_ids, snapshots, strict=True)
+        if decide_recovery(snapshot) is not RecoveryAction.NONE
+    }
+
+
+def _those_that_may_act(runs: Collection[WorkflowExecutionDescription]) -> list[WorkflowExecutionDescription]:
+    """Select the workflows that could cause an effect or an undo by themselves."""
+    # A saga may stay open between two turns of its conversation. The id of a turn is ``<session>/<name>``.
+    open_turns = [run for run in runs if run.workflow_type == "GraphTurn" and _may_act(run)]
+    sessions_in_saga = {turn.id.rpartition("/")[0] for turn in open_turns}
+    return [run for run in runs if _may_act(run, sessions_in_saga)]
+
+
+def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str] = ()) -> bool:
+    """Whether a workflow could cause an effect or an undo by itself. An idle conversation between two sagas can't."""
     if run.status is not _RUNNING:
         return False
-    if run.workflow_type == "ChatSession" and run.id not in in_saga:
+    if run.workflow_type == "ChatSession" and run.id not in sessions_in_saga:
         now = run.raw_description
         return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
-    return run.typed_search_attributes.get(SAGA_STATE) not in _SETTLED
+    return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
 
 
 def _saga_of(workflow_id: str) -> str:
-    return news[1] if (news := _NEWS.match(workflow_id)) else saga_id_of(workflow_id)
+    """Like ``saga_id_of``, but also for a workflow that delivers a late result or a completion."""
+    if delivery := _DELIVERY_ID.match(workflow_id):
+        return delivery[1]
+    return saga_id_of(workflow_id)
 
 
 async def _stop(client: Client, workflow_id: str) -> None:
@@ -157,26 +195,31 @@ async def _hold(client: Client, saga_id: str) -> None:
         return
     execution = await read_execution(client, saga_id) or ""
     recorded = await all_steps(client, saga_id)
-    steps = {(step.call.step_key, step.tool): step for step in recorded}
-    original = [run for run in workflows if RESTORED not in run.raw_info.memo.fields] or workflows
-    state = original[-1].typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
-    # The record is ahead if only Temporal was restored.
-    if closed := await read_closed(client, saga_id, execution):
-        steps = {(step.call.step_key, step.tool): step for step in closed.steps} | steps
+    closed = await read_closed(client, saga_id, execution)
+    handed_over: list[RecordedStep] = []
     if workflows[-1].id.startswith(RESIDUALS):
-        steps |= await _handed_over(client, workflows[-1].id, recorded)
-    owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
-    without_steps = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
-    rest = after_backup(recorded[0].call if recorded else without_steps)
-    steps[rest.call.step_key, rest.tool] = rest
-    message = f"a backup was restored in which it was {state}" + (f"; its record says {closed.state}" if closed else "")
+        handed_over = await _handed_over(client, workflows[-1].id, recorded)
+
+    if recorded:
+        first_call = recorded[0].call
+    else:
+        owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
+        first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
+    placeholder = after_backup(first_call)
+
+    # If only Temporal was restored, the record has steps that the history lacks. For a step that is in
+    # several of these lists, the last list wins.
+    from_record = closed.steps if closed else ()
+    by_identity = {_identity(step): step for step in (*from_record, *recorded, *handed_over, placeholder)}
+    steps = sorted(by_identity.values(), key=lambda step: step.no)
+
     start = ResidualsInput(
         saga_id=saga_id,
-        cause=Cause(kind=CauseKind.RESTORED, message=f"{message}: what it did afterwards is unknown"),
-        steps=slim(map(for_a_person, sorted(steps.values(), key=lambda step: step.no))),
+        cause=_cause_of_hold(workflows, closed),
+        steps=slim(map(for_a_person, steps)),
         options=await inherited_options(client, saga_id, SagaOptions()),
     )
-    attributes = initial_state(start.options, rest.call.principal, SagaState.NEEDS_ATTENTION)
+    attributes = initial_state(start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)
     await client.start_workflow(
         ResidualsWorkflow.run,
         start,
@@ -188,27 +231,47 @@ async def _hold(client: Client, saga_id: str) -> None:
     )
 
 
-async def _handed_over(
-    client: Client, workflow_id: str, recorded: Collection[RecordedStep]
-) -> dict[tuple[str, str], RecordedStep]:
-    """Return the steps that a residuals workflow received, except those whose undo has begun since."""
-    undone = {(step.call.step_key, step.tool): step.undo_started for step in recorded}
-    steps: dict[tuple[str, str], RecordedStep] = {}
+def _identity(step: RecordedStep) -> tuple[str, str]:
+    """A step's key and its tool. After a reset, two tools may have had the same key."""
+    return step.call.step_key, step.tool
+
+
+def _cause_of_hold(workflows: list[WorkflowExecutionDescription], closed: ClosedSaga | None) -> Cause:
+    """Tell the operator which state a saga had in the backup, and which state its record has."""
+    # If the saga was held before, the workflow that held it does not show the state in the backup.
+    from_backup = [run for run in workflows if RESTORED not in run.raw_info.memo.fields] or workflows
+    state = from_backup[-1].typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
+    message = f"a backup was restored in which it was {state}"
+    if closed:
+        message += f"; its record says {closed.state}"
+    return Cause(kind=CauseKind.RESTORED, message=f"{message}: what it did afterwards is unknown")
+
+
+async def _handed_over(client: Client, workflow_id: str, recorded: Collection[RecordedStep]) -> list[RecordedStep]:
+    """Return the steps that a residuals workflow received, oldest first.
+
+    A step whose undo has begun since is left out, because its ``recorded`` version is newer.
+    """
+    undo_starts = {_identity(step): step.undo_started for step in recorded}
+    steps: list[RecordedStep] = []
     async for event in client.get_workflow_handle(workflow_id).fetch_history_events():
-        started, signal = (
-            event.workflow_execution_started_event_attributes,
-            event.workflow_execution_signaled_event_attributes,
-        )
-        given: Collection[RecordedStep] = ()
-        if started.HasField("input"):
-            given = (await decode(client.data_converter, started.input, ResidualsInput)).steps
-        elif signal.signal_name == "countermand.reopen":
-            given = await decode(client.data_converter, signal.input, list[RecordedStep])
-        for step in given:
-            began = undone.get(name := (step.call.step_key, step.tool))
-            if began is None or began < event.event_time.ToDatetime(UTC):
-                steps[name] = step
+        for step in await _steps_received_in(client, event):
+            undo_started = undo_starts.get(_identity(step))
+            if undo_started is None or undo_started < event.event_time.ToDatetime(UTC):
+                steps.append(step)
     return steps
+
+
+async def _steps_received_in(client: Client, event: HistoryEvent) -> Collection[RecordedStep]:
+    """The steps that an event gave to a residuals workflow: as the workflow's input, or by a signal."""
+    started = event.workflow_execution_started_event_attributes
+    if started.HasField("input"):
+        start = await decode(client.data_converter, started.input, ResidualsInput)
+        return start.steps
+    signal = event.workflow_execution_signaled_event_attributes
+    if signal.signal_name == "countermand.reopen":
+        return await decode(client.data_converter, signal.input, list[RecordedStep])
+    return ()
 
 
 async def append_lost(client: Client, log: AuditLog) -> int:
@@ -221,12 +284,14 @@ async def append_lost(client: Client, log: AuditLog) -> int:
     began = datetime.now(UTC)
     for run in sorted(runs, key=lambda run: run.start_time):
         record = await read_closed(client, saga_id_of(run.id))
-        if record is not None and record.state == run.typed_search_attributes.get(SAGA_STATE):
+        is_up_to_date = record is not None and record.state == run.typed_search_attributes.get(SAGA_STATE)
+        if is_up_to_date:
             continue
         async for payloads in scheduled_appends(client, run):
             entries, closed = await client.data_converter.decode(payloads, _APPEND_ARGUMENTS)
             build = await _build_of(client, run)
             receipt = await append_closed(client, log, entries, closed, task_queue=run.task_queue, build=build)
+            # For entries that the log had already, the receipt is the old one.
             if receipt.time >= began:
                 appended.add(receipt.saga)
     return len(appended)
@@ -264,10 +329,11 @@ async def behind_their_records(client: Client, *, limit: int = _CHECKED_SAGAS) -
     async def is_behind(run: WorkflowExecution) -> bool:
         if await read_closed(client, run.id, execution_of(run.run_id)) is None:
             return False
-        # It may have closed since it was listed.
+        # The saga may have closed since it was listed.
         now = await describe_workflow(client, run.id, run.run_id)
         return now is not None and now.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
 
     query = "ExecutionStatus = 'Running' AND SagaState = 'open'"
     runs = [run async for run in client.list_workflows(query, limit=limit)]
-    return [run.id for run, behind in zip(runs, await bounded_gather(is_behind, runs), strict=True) if behind]
+    answers = await bounded_gather(is_behind, runs)
+    return [run.id for run, behind in zip(runs, answers, strict=True) if behind]

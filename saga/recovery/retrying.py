@@ -20,19 +20,24 @@ class RetryActivity:
     @workflow.run
     async def run(self, retry: Retry) -> None:
         """Run the activity, retrying a notification for three days and the other activities without limit."""
-        sends = retry.activity == SEND
+        is_notification = retry.activity == SEND
         running = workflow.start_activity(
             retry.activity,
             args=retry.args,
             start_to_close_timeout=timedelta(seconds=_ATTEMPT_SECONDS[retry.activity]),
-            schedule_to_close_timeout=timedelta(days=3) if sends else None,
-            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=5 if sends else 1)),
+            schedule_to_close_timeout=timedelta(days=3) if is_notification else None,
+            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=5 if is_notification else 1)),
         )
         if retry.activity == APPEND:
             await workflow.wait([running], timeout=_ALERT_AFTER_SECONDS)
             if not running.done():
-                saga_id = saga_id_of(workflow.info().workflow_id.removeprefix(AUDIT))
-                body = f"The entries of saga {saga_id} are kept and retried. See: countermand saga recover --status"
-                backlog = Notification(kind="audit_backlog", title="The audit log can't be written", body=body)
-                await notify(backlog, once_per=this_hour())
+                await _alert_of_audit_backlog()
         await running
+
+
+async def _alert_of_audit_backlog() -> None:
+    """Notify the operators that the audit log can't be written: once an hour, however many sagas are waiting."""
+    saga_id = saga_id_of(workflow.info().workflow_id.removeprefix(AUDIT))
+    body = f"The entries of saga {saga_id} are kept and retried. See: countermand saga recover --status"
+    backlog = Notification(kind="audit_backlog", title="The audit log can't be written", body=body)
+    await notify(backlog, once_per=this_hour())

@@ -1,6 +1,12 @@
-"""Lists sagas, and reads one saga with its steps."""
+"""Lists sagas, and reads one saga with its steps.
 
-from collections.abc import Collection
+No single place has a saga's whole story. Say ``order-7`` was terminated, ``recover/order-7`` undid most of it, and
+``residuals/order-7`` still retries a refund. The steps are then spread over three histories, the state is that of the
+newest workflow, and only a worker can answer for that workflow's report. Once Temporal has deleted the histories, the
+saga's record is all that is left. This module puts those sources together.
+"""
+
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from operator import not_
@@ -20,7 +26,7 @@ from temporalio.service import RPCError
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.history.requests import SAGA_STATE, quoted
 from countermand.saga.history.restored import AFTER_BACKUP, was_held
-from countermand.saga.history.runs import all_steps, describe_workflow, predates_saga, read_closed, why_gone
+from countermand.saga.history.runs import ClosedSaga, all_steps, describe_workflow, predates_saga, read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
@@ -85,6 +91,7 @@ class SagaDetail(Frozen):
                 key=step.call.step_key,
                 agent=step.call.agent,
                 tool=step.tool,
+                # A history shows a call that is under way as unknown.
                 outcome=None if self.running and step.ended is None else step.outcome,
                 compensation=step.compensation,
                 undo_no=step.undo_no,
@@ -94,7 +101,8 @@ class SagaDetail(Frozen):
             for step in self.steps
         ]
         shared = {name: value for name, value in self if name in SagaReport.model_fields}
-        return SagaReport.model_validate(shared | {"steps": sorted([*steps, *self.repeated], key=lambda step: step.no)})
+        in_order = sorted([*steps, *self.repeated], key=lambda step: step.no)
+        return SagaReport.model_validate(shared | {"steps": in_order})
 
 
 class RecordedSaga(Frozen):
@@ -114,46 +122,58 @@ async def list_sagas(
     client: Client, *, state: SagaState | None = None, prefix: str = "", limit: int
 ) -> list[SagaSummary]:
     """The newest sagas, optionally of one state, or whose id begins with a prefix."""
-    chosen = [f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"]
+    query = f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"
     if prefix:
-        named = " OR ".join(f"WorkflowId STARTS_WITH {quoted(name)}" for name in workflow_ids_of(prefix))
-        chosen.append(f"({named})")
-    lines: dict[str, SagaSummary] = {}
-    names: set[str] = set()
-    async for execution in client.list_workflows(" AND ".join(chosen)):
-        names.add(saga_id_of(execution.id))
-        if len(names) == min(limit, _LISTED_AT_ONCE):
-            lines |= await _summaries(client, names - lines.keys(), state)
-            names.clear()
-        if len(lines) >= limit:
+        has_prefix = " OR ".join(f"WorkflowId STARTS_WITH {quoted(start)}" for start in workflow_ids_of(prefix))
+        query += f" AND ({has_prefix})"
+
+    # A listed workflow may not be its saga's newest, so each batch of sagas takes a second query for all workflows.
+    summaries: dict[str, SagaSummary] = {}
+    batch: set[str] = set()
+    async for execution in client.list_workflows(query):
+        batch.add(saga_id_of(execution.id))
+        if len(batch) == min(limit, _LISTED_AT_ONCE):
+            summaries.update(await _summaries(client, batch - summaries.keys(), state))
+            batch.clear()
+        if len(summaries) >= limit:
             break
-    lines |= await _summaries(client, names - lines.keys(), state)
-    return sorted(lines.values(), key=lambda line: line.started, reverse=True)[:limit]
+    summaries.update(await _summaries(client, batch - summaries.keys(), state))
+
+    newest_first = sorted(summaries.values(), key=lambda summary: summary.started, reverse=True)
+    return newest_first[:limit]
 
 
 async def _summaries(client: Client, saga_ids: Collection[str], state: SagaState | None) -> dict[str, SagaSummary]:
     """Summarise these sagas by id, keeping those whose newest workflow is in ``state``, or all if that is None."""
     if not saga_ids:
         return {}
-    ids = ", ".join(quoted(name) for saga_id in saga_ids for name in workflow_ids_of(saga_id))
-    workflows: dict[str, list[WorkflowExecution]] = {}
-    async for execution in client.list_workflows(f"WorkflowId IN ({ids}) AND SagaState IS NOT NULL"):
-        if not _left_alone(execution):
-            workflows.setdefault(saga_id_of(execution.id), []).append(execution)
-    summaries: dict[str, SagaSummary] = {}
-    for saga_id, started in workflows.items():
-        newest = max(started, key=lambda run: run.start_time)
-        own = max(started, key=lambda run: (run.id == saga_id, run.start_time))
-        shown = SagaState(newest.typed_search_attributes[SAGA_STATE])
-        if state in (None, shown):
-            summaries[saga_id] = SagaSummary(
-                id=saga_id,
-                state=shown,
-                running=own.status is WorkflowExecutionStatus.RUNNING and own.id == saga_id,
-                started=own.start_time,
-                closed=own.close_time,
-            )
-    return summaries
+    workflow_ids: list[str] = []
+    for saga_id in saga_ids:
+        workflow_ids += workflow_ids_of(saga_id)
+    query = f"WorkflowId IN ({', '.join(map(quoted, workflow_ids))}) AND SagaState IS NOT NULL"
+
+    runs_by_saga: dict[str, list[WorkflowExecution]] = {}
+    async for execution in client.list_workflows(query):
+        if not _is_aborted_recovery(execution):
+            runs_by_saga.setdefault(saga_id_of(execution.id), []).append(execution)
+
+    summaries = [_summary(saga_id, runs) for saga_id, runs in runs_by_saga.items()]
+    return {summary.id: summary for summary in summaries if state is None or summary.state == state}
+
+
+def _summary(saga_id: str, runs: list[WorkflowExecution]) -> SagaSummary:
+    """Summarise a saga from the runs of all its workflows."""
+    newest = max(runs, key=lambda run: run.start_time)
+    # The saga's own workflow may be past Temporal's retention, while its revocation or its residuals are not.
+    own_runs = [run for run in runs if run.id == saga_id]
+    own = max(own_runs, key=lambda run: run.start_time, default=newest)
+    return SagaSummary(
+        id=saga_id,
+        state=SagaState(newest.typed_search_attributes[SAGA_STATE]),
+        running=own.status is WorkflowExecutionStatus.RUNNING and own.id == saga_id,
+        started=own.start_time,
+        closed=own.close_time,
+    )
 
 
 async def final_states(client: Client) -> list[tuple[str, SagaState]]:
@@ -176,53 +196,72 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     executions = await workflows_of(client, saga_id)
     if not executions:
         return await _from_record(client, saga_id)
-    last = executions[-1]
-    if last.id.startswith(RESIDUALS):
-        held = await read_residuals(client, last.id)
-        report = held.saga if held else None
-    else:
-        report = await read_report(client, last.id)
-    state = _state_of(last)
+    state = _state_of(executions[-1])
+    report = await _query_report(client, executions[-1].id)
+
     # Without a worker to answer the query, the record still has the cause and the residuals.
-    closed = None
-    with suppress(AuditError):
-        closed = None if report else await read_closed(client, saga_id)
-    outcome = report or (closed if closed and closed.state == state else None)
+    ending = report or await _record_in_state(client, saga_id, state)
     if report is None and state is not None and state is not SagaState.OPEN:
         report = await _recorded_report(client, saga_id, state)
-    # No history shows that an undo is no longer retried.
-    failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
-    # Nor that a presumed refusal was one.
-    refused = {step.key for step in report.steps if step.outcome is Outcome.REFUSED} if report else set[str]()
-    # Nor that a person has vouched for an undo.
-    vouched = {step.key: step for step in report.steps if step.vouched_by} if report else {}
-    steps: list[RecordedStep] = []
-    for step in await all_steps(client, saga_id):
-        if by_hand := vouched.get(step.call.step_key):
-            evidence = "verified" if by_hand.verified else "returned"
-            known = {"compensation": Compensation.DONE, "vouched_by": by_hand.vouched_by, "evidence": evidence}
-            steps.append(step.model_copy(update=known))
-        elif step.call.step_key in failed:
-            steps.append(step.model_copy(update={"compensation": Compensation.FAILED}))
-        elif step.call.step_key in refused and not step.in_effect:
-            steps.append(step.model_copy(update={"outcome": Outcome.REFUSED}))
-        else:
-            steps.append(step)
+
+    steps = await all_steps(client, saga_id)
+    if report:
+        steps = _corrected_by(report, steps)
     return SagaDetail(
         id=saga_id,
         state=report.state if report else state,
-        running=any(
-            execution.status is WorkflowExecutionStatus.RUNNING and execution.id == saga_id for execution in executions
-        ),
-        cause=outcome.cause if outcome else None,
+        running=any(run.id == saga_id and run.status is WorkflowExecutionStatus.RUNNING for run in executions),
+        cause=ending.cause if ending else None,
         cancelled=report.cancelled if report else False,
-        residuals=outcome.residuals if outcome else (),
+        residuals=ending.residuals if ending else (),
         pending=report.pending if report else (),
         approvals=report.approvals if report else (),
         lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
         repeated=tuple(step for step in report.steps if step.repeated) if report else (),
     )
+
+
+async def _query_report(client: Client, workflow_id: str) -> SagaReport | None:
+    """Ask one of a saga's workflows, of any kind, for the saga's report; None if no worker responds."""
+    if workflow_id.startswith(RESIDUALS):
+        held = await read_residuals(client, workflow_id)
+        return held.saga if held else None
+    return await read_report(client, workflow_id)
+
+
+async def _record_in_state(client: Client, saga_id: str, state: SagaState | None) -> ClosedSaga | None:
+    """Return a saga's record, if it can be read and is up to date with the ``state`` that Temporal shows."""
+    try:
+        closed = await read_closed(client, saga_id)
+    except AuditError:
+        return None
+    return closed if closed and closed.state == state else None
+
+
+def _corrected_by(report: SagaReport, steps: Iterable[RecordedStep]) -> list[RecordedStep]:
+    """Add to the steps from the histories what only a workflow's report knows.
+
+    No history shows that a person has vouched for an undo, that an undo is no longer retried, or that a presumed
+    refusal was confirmed.
+    """
+    vouched = {step.key: step for step in report.steps if step.vouched_by}
+    failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED}
+    refused = {step.key for step in report.steps if step.outcome is Outcome.REFUSED}
+
+    def corrected(step: RecordedStep) -> RecordedStep:
+        key = step.call.step_key
+        if by_hand := vouched.get(key):
+            evidence = "verified" if by_hand.verified else "returned"
+            changes = {"compensation": Compensation.DONE, "vouched_by": by_hand.vouched_by, "evidence": evidence}
+            return step.model_copy(update=changes)
+        if key in failed:
+            return step.model_copy(update={"compensation": Compensation.FAILED})
+        if key in refused and not step.in_effect:
+            return step.model_copy(update={"outcome": Outcome.REFUSED})
+        return step
+
+    return [corrected(step) for step in steps]
 
 
 async def read_state(client: Client, saga_id: str) -> SagaState | None:
@@ -235,19 +274,23 @@ def _state_of(execution: WorkflowExecution) -> SagaState | None:
     if state := execution.typed_search_attributes.get(SAGA_STATE):
         return SagaState(state)
     # A recovery, a revocation or a residuals workflow publishes its state only once a worker has begun it.
-    undoes = execution.id != saga_id_of(execution.id) and execution.status is WorkflowExecutionStatus.RUNNING
-    return SagaState.COMPENSATING if undoes else None
+    is_later_workflow = execution.id != saga_id_of(execution.id)
+    if is_later_workflow and execution.status is WorkflowExecutionStatus.RUNNING:
+        return SagaState.COMPENSATING
+    return None
 
 
 async def _recorded_report(client: Client, saga_id: str, state: SagaState) -> SagaReport | None:
     """Read from a saga's record why it ended and what remained then, for when no worker answers."""
     with suppress(CountermandError):
-        if (recorded := await _from_record(client, saga_id)).state is state:
+        recorded = await _from_record(client, saga_id)
+        if recorded.state is state:
             return recorded.as_report().model_copy(update={"steps": ()})
     return None
 
 
 async def _from_record(client: Client, saga_id: str) -> SagaDetail:
+    """Read a saga from its record alone. Raises ``SagaNotFound``."""
     closed = await read_closed(client, saga_id)
     if closed is None:
         unknown = f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas"
@@ -270,19 +313,30 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     closed = None if has_history else await read_closed(client, saga_id)
     if not executions and closed is None:
         return None
-    states = {execution.id: execution.typed_search_attributes.get(SAGA_STATE) for execution in executions}
-    residuals = states.pop(f"{RESIDUALS}{saga_id}", closed.state if closed and closed.residuals else None)
-    state = list(states.values())[-1] if states else closed and closed.state
-    held = any(step.tool == AFTER_BACKUP.name for step in closed.steps) if closed else False
-    held = held or (residuals is not None and await was_held(client, saga_id))
-    if state == SagaState.COMPENSATING or held:
-        state = residuals or state
+
+    residuals_id = f"{RESIDUALS}{saga_id}"
+    residuals_run = next((run for run in executions if run.id == residuals_id), None)
+    other_runs = [run for run in executions if run.id != residuals_id]
+
+    # Each state comes from the newest workflow that Temporal still has, or else from the record.
+    state = closed.state if closed else None
+    if other_runs:
+        state = other_runs[-1].typed_search_attributes.get(SAGA_STATE)
+    residuals = closed.state if closed and closed.residuals else None
+    if residuals_run:
+        residuals = residuals_run.typed_search_attributes.get(SAGA_STATE)
+
+    held = closed is not None and any(step.tool == AFTER_BACKUP.name for step in closed.steps)
+    if not held and residuals is not None:
+        held = await was_held(client, saga_id)
+    # In these cases the residuals workflow has taken the saga over, so its state is the current one.
+    if residuals and (state == SagaState.COMPENSATING or held):
+        state = residuals
+
     return RecordedSaga(
         id=saga_id,
         state=SagaState(state) if state else None,
-        running=any(
-            execution.id in states and execution.status is WorkflowExecutionStatus.RUNNING for execution in executions
-        ),
+        running=any(run.status is WorkflowExecutionStatus.RUNNING for run in other_runs),
         residuals=SagaState(residuals) if residuals else None,
         task_queue=(closed or executions[0]).task_queue,
         closed=closed.decided if closed else None,
@@ -293,8 +347,10 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
 
 async def list_saga_ids(client: Client, task_queues: Collection[str] = (), *, limit: int | None = None) -> set[str]:
     """The ids of all sagas within Temporal's retention, or of those on some task queues."""
-    chosen = f" AND TaskQueue IN ({', '.join(map(quoted, task_queues))})" if task_queues else ""
-    listed = client.list_workflows(f"SagaState IS NOT NULL{chosen}", limit=limit)
+    query = "SagaState IS NOT NULL"
+    if task_queues:
+        query += f" AND TaskQueue IN ({', '.join(map(quoted, task_queues))})"
+    listed = client.list_workflows(query, limit=limit)
     return {saga_id_of(execution.id) async for execution in listed}
 
 
@@ -304,7 +360,9 @@ def deciding_run(
     """Return the run that determines a saga's state: a completed recovery that followed its newest run, or that run."""
     if recovery is None or recovery.status is not WorkflowExecutionStatus.COMPLETED:
         return saga
-    return recovery if saga.close_time is not None and saga.close_time <= recovery.start_time else saga
+    # A saga may have been reset after its recovery. That new run then decides.
+    recovery_came_last = saga.close_time is not None and saga.close_time <= recovery.start_time
+    return recovery if recovery_came_last else saga
 
 
 def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None) -> SagaState | None:
@@ -315,20 +373,24 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
 
 async def workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
     """Describe a saga's workflows in start order, omitting superseded ones and recoveries aborted by a reset."""
-    executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
-    *_, revocation, residuals = executions
-    if revocation and residuals and residuals.close_time and residuals.close_time < revocation.start_time:
-        # The residuals were settled, and the saga committed, before it was revoked.
-        executions.pop()
-    return [
-        execution
-        for execution in executions
-        if execution is not None and not _left_alone(execution) and not await predates_saga(client, execution, saga_id)
-    ]
+    saga, recovery, revocation, residuals = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
+    if revocation and residuals:
+        closed_before_revocation = residuals.close_time and residuals.close_time < revocation.start_time
+        if closed_before_revocation:
+            # The residuals were resolved, and the saga committed, before it was revoked. So their state is outdated.
+            residuals = None
+
+    current: list[WorkflowExecutionDescription] = []
+    for execution in (saga, recovery, revocation, residuals):
+        if execution is None or _is_aborted_recovery(execution):
+            continue
+        if not await predates_saga(client, execution, saga_id):
+            current.append(execution)
+    return current
 
 
-def _left_alone(execution: WorkflowExecution) -> bool:
-    """Whether a workflow is a recovery that found its saga running again."""
+def _is_aborted_recovery(execution: WorkflowExecution) -> bool:
+    """Whether a workflow is a recovery that undid nothing, because it found that its saga had been reset."""
     return execution.id.startswith(RECOVER) and execution.status is WorkflowExecutionStatus.FAILED
 
 

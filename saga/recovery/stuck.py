@@ -3,13 +3,14 @@
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from itertools import chain
 
 from pydantic import Field
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType, WorkflowTaskFailedCause
 from temporalio.api.history.v1 import WorkflowTaskFailedEventAttributes
 from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverseRequest
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.client import WorkflowExecution as Listed
 
 from countermand.saga.execution.residuals import SLOW, SLOW_AFTER
@@ -105,11 +106,15 @@ async def stuck_workflows(
         grace_period: How long a workflow may run before it is examined.
     """
     started_before = (datetime.now(UTC) - grace_period).isoformat()
-    which = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))})"
     if everything:
         which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, _OTHER_TYPES))}))"
+        limit = None
+    else:
+        which = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))})"
+        limit = _QUICK_LOOK
     query = f"{which} AND ExecutionStatus = 'Running' AND StartTime <= '{started_before}'"
-    running = [execution async for execution in client.list_workflows(query, limit=None if everything else _QUICK_LOOK)]
+
+    running = [execution async for execution in client.list_workflows(query, limit=limit)]
     examined = await bounded_gather(lambda execution: why_stuck(client, execution.id, grace_period), running)
     return [stuck for stuck in examined if stuck is not None]
 
@@ -120,51 +125,64 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
     if execution is None:
         return None
     task = execution.raw_description.pending_workflow_task
-    waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
-    failing = [
-        retried for retried in execution.raw_description.pending_activities if retried.attempt >= STUCK_AT_ATTEMPT
-    ]
+
+    def stuck(cause: StuckCause, detail: str) -> Stuck:
+        return Stuck(
+            id=execution.id,
+            type=execution.workflow_type,
+            cause=cause,
+            tries=max(0, task.attempt - 1),
+            detail=detail,
+            what_to_do=_WHAT_TO_DO[cause],
+        )
+
     if task.attempt >= STUCK_AT_ATTEMPT:
-        cause, why = await _cause(client, execution)
-        detail = f"its workflow task failed {task.attempt - 1} times: {why}"
-    elif task.HasField("original_scheduled_time") and waited > grace_period:
-        cause = StuckCause.NO_WORKER
+        cause, why = await _diagnose_failing_task(client, execution)
+        return stuck(cause, f"its workflow task failed {task.attempt - 1} times: {why}")
+
+    waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
+    if task.HasField("original_scheduled_time") and waited > grace_period:
         detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
-    elif missing := await execution.memo_value(HELD, ""):
-        cause = StuckCause.RELEASE
-        detail = f"it is held, because {missing}"
-    elif failing and execution.workflow_type == RETRY_ACTIVITY and execution.id.startswith(_DELIVERIES):
-        cause, why = StuckCause.UNDELIVERED, await failure_message(client.data_converter, failing[0].last_failure)
-        detail = f"{failing[0].activity_type.name} failed {failing[0].attempt - 1} times: {as_one_line(why)}"
-    else:
+        return stuck(StuckCause.NO_WORKER, detail)
+
+    if missing := await execution.memo_value(HELD, ""):
+        return stuck(StuckCause.RELEASE, f"it is held, because {missing}")
+    if detail := await _why_undelivered(client, execution):
+        return stuck(StuckCause.UNDELIVERED, detail)
+    return None
+
+
+async def _why_undelivered(client: Client, execution: WorkflowExecutionDescription) -> str | None:
+    """Describe the repeated failure of an audit append or a notification; None for any other workflow."""
+    if execution.workflow_type != RETRY_ACTIVITY or not execution.id.startswith(_DELIVERIES):
         return None
-    return Stuck(
-        id=execution.id,
-        type=execution.workflow_type,
-        cause=cause,
-        tries=max(0, task.attempt - 1),
-        detail=detail,
-        what_to_do=_WHAT_TO_DO[cause],
-    )
+    for activity in execution.raw_description.pending_activities:
+        if activity.attempt >= STUCK_AT_ATTEMPT:
+            why = await failure_message(client.data_converter, activity.last_failure)
+            return f"{activity.activity_type.name} failed {activity.attempt - 1} times: {as_one_line(why)}"
+    return None
 
 
-async def _cause(client: Client, execution: Listed) -> tuple[StuckCause, str]:
-    """Diagnose a failing workflow task from the last failure in history. Temporal records only a series' first."""
+async def _diagnose_failing_task(client: Client, execution: Listed) -> tuple[StuckCause, str]:
+    """Diagnose a failing workflow task from the last failure in the history. Temporal records no repeats of it."""
     failed = await _last_failure(client, execution)
     if failed is None:
         return StuckCause.OTHER, "its workflow tasks time out: is its worker overloaded?"
-    why = " ".join((await failure_message(client.data_converter, failed.failure)).split())
-    kind = failed.failure.application_failure_info.type
+
+    message = await failure_message(client.data_converter, failed.failure)
+    why = " ".join(message.split())
+    error_type = failed.failure.application_failure_info.type
     if failed.cause in _TOO_LARGE:
         return StuckCause.PAYLOAD, f"what it sends next is larger than Temporal accepts: {why}"
     if failed.cause == WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_NON_DETERMINISTIC_ERROR:
         return StuckCause.NONDETERMINISM, f"its code differs from what its history records: {why}"
-    if kind in {ToolMissing.__name__, _UNREGISTERED}:
+    if error_type in {ToolMissing.__name__, _UNREGISTERED}:
         return StuckCause.MISSING_PACK, why
     return StuckCause.OTHER, why
 
 
 async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailedEventAttributes | None:
+    """Return the newest failure of a workflow task among a workflow's last events, if there is one."""
     response = await client.workflow_service.get_workflow_execution_history_reverse(
         GetWorkflowExecutionHistoryReverseRequest(
             namespace=client.namespace,
@@ -172,9 +190,10 @@ async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailed
             maximum_page_size=_LAST_EVENTS,
         )
     )
-    failed = EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED
-    event = next((event for event in response.history.events if event.event_type == failed), None)
-    return None if event is None else event.workflow_task_failed_event_attributes
+    for event in response.history.events:
+        if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED:
+            return event.workflow_task_failed_event_attributes
+    return None
 
 
 # Counts the work that sagas have left unfinished, for ``doctor``, the metrics and the page.
@@ -192,17 +211,22 @@ class Backlog(Frozen):
 async def read_backlog(client: Client) -> Backlog:
     """The backlog of the whole namespace."""
 
-    async def running(query: str) -> int:
-        return (await client.count_workflows(f"{query} AND ExecutionStatus = 'Running'")).count
+    async def count_running(query: str) -> int:
+        counted = await client.count_workflows(f"{query} AND ExecutionStatus = 'Running'")
+        return counted.count
 
-    healing = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
-    began = (datetime.now(UTC) - SLOW_AFTER).isoformat()
-    older = client.list_workflows(f"{healing} AND ExecutionStatus = 'Running' AND StartTime < '{began}'")
+    async def count_slow(query: str) -> int:
+        # A query can't filter by memo, so the workflows that are old enough to be slow are listed.
+        started_before = (datetime.now(UTC) - SLOW_AFTER).isoformat()
+        older = client.list_workflows(f"{query} AND ExecutionStatus = 'Running' AND StartTime < '{started_before}'")
+        return len([execution async for execution in older if SLOW in execution.raw_info.memo.fields])
+
+    rolling_back = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
     return Backlog(
-        needs_attention=await running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
-        rolling_back=await running(healing),
-        slow_rollbacks=sum([SLOW in execution.raw_info.memo.fields async for execution in older]),
-        audit_appends=await running(f"WorkflowType = '{RETRY_ACTIVITY}' AND WorkflowId STARTS_WITH '{AUDIT}'"),
+        needs_attention=await count_running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
+        rolling_back=await count_running(rolling_back),
+        slow_rollbacks=await count_slow(rolling_back),
+        audit_appends=await count_running(f"WorkflowType = '{RETRY_ACTIVITY}' AND WorkflowId STARTS_WITH '{AUDIT}'"),
     )
 
 
@@ -237,33 +261,42 @@ async def stranded_steps(
     """
     saga_ids = sorted(await list_saga_ids(client, task_queues, limit=newest))
     by_saga = await bounded_gather(lambda saga_id: _stranded_steps(client, saga_id), saga_ids)
-    return [step for steps in by_saga for step in steps]
+    return list(chain.from_iterable(by_saga))
 
 
 async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
     saga = await read_recorded_saga(client, saga_id)
-    return [
-        StrandedStep(saga_id=saga_id, step_no=step.no, tool=step.tool, problem=problem)
-        for step in (saga.steps if saga else ())
-        if step.in_effect and (problem := _problem(step, tools_of(client)))
-    ]
+    if saga is None:
+        return []
+    stranded: list[StrandedStep] = []
+    for step in saga.steps:
+        problem = _why_not_undoable(step, tools_of(client)) if step.in_effect else ""
+        if problem:
+            stranded.append(StrandedStep(saga_id=saga_id, step_no=step.no, tool=step.tool, problem=problem))
+    return stranded
 
 
-def _problem(step: RecordedStep, tools: Toolset) -> str:
+def _why_not_undoable(step: RecordedStep, tools: Toolset) -> str:
     """Return why these tools can't undo a step; empty if they can, or if the step is not compensable."""
     tool = tools.find(step.tool)
     if tool is None:
         return "unknown tool"
+    # A step that was handed over without its arguments and result has nothing to check.
     if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:
         return ""
+
     try:
         load_recorded(tool.args, step.args)
     except ValueError as error:
         return f"its arguments are no longer valid: {as_one_line(error)}"
+
+    undo_reads_result = step.result not in (None, UNRECORDED) and not tool.undoes_by_key
+    if not undo_reads_result:
+        return ""
     try:
-        if step.result not in (None, UNRECORDED) and not tool.undoes_by_key:
-            result = load_recorded(tool.result, step.result)
-            _ = tool.restore and tool.restore(result)
+        result = load_recorded(tool.result, step.result)
+        if tool.restore is not None:
+            tool.restore(result)
     except (ValueError, ToolError) as error:
         return f"its result can't be read: {as_one_line(error)}"
     return ""

@@ -1,4 +1,10 @@
-"""Undoes a saga whose own workflow has closed: it was terminated or timed out, or it committed and is revoked."""
+"""Undoes a saga whose own workflow has closed: it was terminated or timed out, or it committed and is revoked.
+
+Both cases work alike. Say ``order-7`` has charged a card, and its workflow is gone. A client reads the steps from the
+histories, or from the record, and starts the workflow ``UndoSaga`` with them: as ``recover/order-7`` for the janitor,
+or as ``revoke/order-7`` for a person. That workflow gives the steps to an executor, which undoes them as the saga
+itself would have.
+"""
 
 import asyncio
 from collections.abc import Collection
@@ -41,7 +47,9 @@ from countermand.saga.recovery.sagas import final_state, read_report, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 
 _WORKER_WITHIN = timedelta(seconds=15)
-_LOOK_EVERY = 2.0
+"""How long a revocation may wait for a worker before its caller gets an error."""
+
+_CHECK_EVERY_SECONDS = 2.0
 
 
 class Lost(Frozen):
@@ -87,14 +95,16 @@ class UndoSaga:
     def __init__(self, start: UndoSagaInput) -> None:
         steps = [Step.of(step, served_tools()) for step in start.steps]
         self._saga = Executor(start.options, recovered=(start.saga_id, steps))
-        if isinstance(why := start.why, Revoked):
-            self._record(why, start.reason)
+        why = start.why
+        if isinstance(why, Revoked):
+            self._record_revocation(why, start.reason)
         else:
             self._saga.expect_irreversible(why.planned_irreversible)
             self._saga.journal.record_recovery(why.closed_as, why.found)
             self._saga.journal.record_recovered_steps(steps)
 
-    def _record(self, why: Revoked, reason: str) -> None:
+    def _record_revocation(self, why: Revoked, reason: str) -> None:
+        """Note for the audit log who revokes the saga. A job may have two people: its requester, and its confirmer."""
         if why.job is None:
             self._saga.journal.record_revocation(why.actor, reason)
             return
@@ -108,17 +118,23 @@ class UndoSaga:
         Raises:
             ApplicationError: A lost saga was reset after its histories were read. Its new run may have committed.
         """
-        if isinstance(why := start.why, Lost):
-            if why.run_id and await reset_since(start.saga_id, why.run_id):
-                raise ApplicationError(
-                    f"{start.saga_id} was reset: nothing was undone", type="SagaReset", non_retryable=True
-                )
-            return await self._saga.rollback(Cause(kind=CauseKind.TERMINATED, message=start.reason))
+        if isinstance(start.why, Lost):
+            return await self._recover(start, start.why)
+        return await self._revoke(start, start.why)
+
+    async def _recover(self, start: UndoSagaInput, why: Lost) -> SagaReport:
+        if why.run_id and await reset_since(start.saga_id, why.run_id):
+            message = f"{start.saga_id} was reset: nothing was undone"
+            raise ApplicationError(message, type="SagaReset", non_retryable=True)
+        return await self._saga.rollback(Cause(kind=CauseKind.TERMINATED, message=start.reason))
+
+    async def _revoke(self, start: UndoSagaInput, why: Revoked) -> SagaReport:
+        """Undo a committed saga, and tell its conversation, whose model would still believe in the effects."""
         report = await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=start.reason))
         session = start.steps[0].call.session
         # A conversation knows of the revocations that its own turns have requested.
         if session is not None and not why.by.startswith(f"{session}/"):
-            with suppress(FailureError):  # it may have ended
+            with suppress(FailureError):  # The conversation may have ended.
                 await workflow.get_external_workflow_handle(session).signal(SETTLED, report)
         return report
 
@@ -130,11 +146,16 @@ class UndoSaga:
 
 async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, again: bool = False) -> bool:
     """Start ``UndoSaga``. Returns False if it is already running, or has completed and ``again`` is not set."""
-    prefix, memo = (REVOKE, {"by": start.why.by}) if isinstance(start.why, Revoked) else (RECOVER, None)
+    if isinstance(start.why, Revoked):
+        workflow_id = f"{REVOKE}{start.saga_id}"
+        memo = {"by": start.why.by}
+    else:
+        workflow_id = f"{RECOVER}{start.saga_id}"
+        memo = None
     reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE if again else WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
     try:
         await client.start_workflow(
-            UndoSaga.run, start, id=f"{prefix}{start.saga_id}", task_queue=task_queue, id_reuse_policy=reuse, memo=memo
+            UndoSaga.run, start, id=workflow_id, task_queue=task_queue, id_reuse_policy=reuse, memo=memo
         )
     except WorkflowAlreadyStartedError:
         return False
@@ -146,17 +167,22 @@ async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, a
 
 async def tools_for(client: Client, saga_id: str) -> Toolset:
     """The tools by which to read a saga's steps: those that its history describes, or else the client's."""
-    saga, own = await describe_workflow(client, saga_id), tools_of(client)
+    saga = await describe_workflow(client, saga_id)
+    clients_tools = tools_of(client)
     if saga is None or saga.workflow_type not in APPLICATION_WORKFLOWS:
-        return own
+        return clients_tools
+
+    # Each call of an application arrived as an update, with a description of its tool and of its script's tools.
     described: dict[str, AnyTool] = {}
     async for event in client.get_workflow_handle(saga_id).fetch_history_events():
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
-        if update.name == "countermand.call":
-            request = await decode(client.data_converter, update.args, CallRequest)
-            tools = (each.as_tool() for each in (request.details.tool, *request.details.script_tools))
-            described |= {tool.name: tool for tool in tools}
-    return Toolset(recorded=lambda name: described.get(name) or own.find(name))
+        if update.name != "countermand.call":
+            continue
+        request = await decode(client.data_converter, update.args, CallRequest)
+        for description in (request.details.tool, *request.details.script_tools):
+            tool = description.as_tool()
+            described[tool.name] = tool
+    return Toolset(recorded=lambda name: described.get(name) or clients_tools.find(name))
 
 
 # Revoke: undo a committed saga later, by its compensations in reverse order.
@@ -187,24 +213,27 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
         The report of the rollback. Its ``residuals`` list what is not known to be gone.
 
     Raises:
-        NotRevocable: It did not commit, or did nothing that can be undone.
+        NotRevocable: The saga did not commit, or did nothing that can be undone.
         CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
     """
     return await revoke_as(client, saga_id, Revoked(by=by, actor=actor), reason)
 
 
 async def revoke_as(client: Client, saga_id: str, why: Revoked, reason: str) -> SagaReport:
-    """Like ``revoke``, for any request."""
-    await _start(client, saga_id, why, reason)
+    """Like ``revoke``, but the request may also be a part of a job."""
+    await _start_revocation(client, saga_id, why, reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
     result = asyncio.create_task(handle.result())
     try:
-        while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
+        while True:
+            finished, _ = await asyncio.wait([result], timeout=_CHECK_EVERY_SECONDS)
+            if finished:
+                return result.result()
+            # Without a worker that can run the undos, the result would never come.
             if stuck := await why_stuck(client, handle.id, _WORKER_WITHIN):
                 raise CountermandError(
                     f"the revocation of {saga_id} is stored, but not finished: {stuck.detail}: {stuck.what_to_do}"
                 )
-        return result.result()
     finally:
         result.cancel()
 
@@ -236,8 +265,10 @@ async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaR
     async for run in client.list_workflows(f"WorkflowId IN ({names})"):
         if run.status is WorkflowExecutionStatus.COMPLETED:
             reports.append(await client.get_workflow_handle_for(UndoSaga.run, run.id).result())
-        elif run.status is WorkflowExecutionStatus.RUNNING and (report := await read_report(client, run.id)):
-            reports.append(report)
+        elif run.status is WorkflowExecutionStatus.RUNNING:
+            report = await read_report(client, run.id)
+            if report:
+                reports.append(report)
     return reports
 
 
@@ -246,15 +277,16 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
     stopped = await revocation(client, saga_id)
     if stopped is None or stopped.report is not None:
         return False
-    return await _start(client, saga_id, Revoked(by=stopped.by, actor="janitor"), "resumed")
+    return await _start_revocation(client, saga_id, Revoked(by=stopped.by, actor="janitor"), "resumed")
 
 
-async def _start(client: Client, saga_id: str, why: Revoked, reason: str) -> bool:
+async def _start_revocation(client: Client, saga_id: str, why: Revoked, reason: str) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
     steps = await _revocable_steps(client, saga_id)
-    saga = await describe_workflow(client, saga_id) or await _record(client, saga_id)
+    saga = await describe_workflow(client, saga_id) or await _require_record(client, saga_id)
     options = await inherited_options(client, saga_id, SagaOptions())
     earlier = await describe_workflow(client, f"{REVOKE}{saga_id}")
+    # If the saga's id was used again, the earlier revocation belongs to the saga that had the id before.
     again = earlier is not None and await predates_saga(client, earlier, saga_id)
     start = UndoSagaInput(saga_id=saga_id, why=why, reason=reason, steps=slim(steps), options=options)
     return await start_undo(client, start, saga.task_queue, again=again)
@@ -268,22 +300,8 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     """
     if await was_held(client, saga_id):
         raise NotRevocable(f"saga {saga_id!r} was held after a restore, and not all its steps are known")
-    saga, recovery = await describe_workflow(client, saga_id), await describe_workflow(client, f"{RECOVER}{saga_id}")
-    if saga is None:
-        state = (await _record(client, saga_id)).state
-        # The record shows the revoked state. Treat it as committed, so a repeated request gets the revocation's result.
-        if await revocation(client, saga_id):
-            state = SagaState.COMMITTED
-    elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
-        has_committed = final_state(saga, None) in LASTING
-        advice = (
-            "it has committed, so try again once a worker has ended it"
-            if has_committed
-            else "cancel it instead, with 'temporal workflow cancel', unless it is already being rolled back"
-        )
-        raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
-    else:
-        state = final_state(saga, recovery)
+
+    state = await _state_at_close(client, saga_id)
     if state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
         # Its residuals may have been resolved since.
         state = (await read_saga(client, saga_id)).state
@@ -294,6 +312,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
             )
     if state not in LASTING:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed or kept saga can be revoked")
+
     tools = await tools_for(client, saga_id)
     steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not Effect.READ]
     if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):
@@ -301,7 +320,32 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     return steps
 
 
-async def _record(client: Client, saga_id: str) -> ClosedSaga:
+async def _state_at_close(client: Client, saga_id: str) -> SagaState | None:
+    """The state in which a saga's own workflow, or its recovery, has closed. A revocation does not change it.
+
+    Raises:
+        NotRevocable: One of these workflows is still running, or the saga is unknown.
+    """
+    saga = await describe_workflow(client, saga_id)
+    recovery = await describe_workflow(client, f"{RECOVER}{saga_id}")
+    if saga is None:
+        record = await _require_record(client, saga_id)
+        if await revocation(client, saga_id):
+            # The record shows the revoked state. It counts as committed, so a repeated request gets the first result.
+            return SagaState.COMMITTED
+        return record.state
+
+    is_recovering = recovery is not None and recovery.status is WorkflowExecutionStatus.RUNNING
+    if saga.status is not WorkflowExecutionStatus.RUNNING and not is_recovering:
+        return final_state(saga, recovery)
+    if final_state(saga, None) in LASTING:
+        advice = "it has committed, so try again once a worker has ended it"
+    else:
+        advice = "cancel it instead, with 'temporal workflow cancel', unless it is already being rolled back"
+    raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
+
+
+async def _require_record(client: Client, saga_id: str) -> ClosedSaga:
     """The record of a saga without a history. Raises ``NotRevocable``."""
     if closed := await read_closed(client, saga_id):
         return closed
