@@ -1,4 +1,4 @@
-"""The SQL kit's own tables, and the meaning of each database's errors."""
+"""The tables that the SQL kit adds to a database, and the meaning of each database's errors."""
 
 from sqlalchemy import (
     JSON,
@@ -23,9 +23,10 @@ from countermand.saga.storage.schema import Schema
 
 BOOKKEEPING = MetaData()
 
-# MySQL limits an index to 3,072 bytes, and would ignore case and trailing spaces.
+# MySQL limits an index to 3,072 bytes. Its default collation would ignore case and trailing spaces.
 _KEY = String(400).with_variant(String(400, collation="utf8mb4_bin"), "mysql", "mariadb")
 _LONG = Text().with_variant(LONGTEXT(), "mysql", "mariadb")
+# SQLite generates only keys of the type INTEGER.
 _SERIAL = BigInteger().with_variant(Integer(), "sqlite")
 
 JOURNAL = Table(
@@ -74,38 +75,61 @@ WAITS = Table(
 SCHEMA = Schema("journal", BOOKKEEPING, version=1)
 
 
-# Classifies the errors of databases: SQLSTATEs of PostgreSQL, numbers of MySQL and MariaDB, names of SQLite.
+# PostgreSQL identifies an error by an SQLSTATE, MySQL and MariaDB by a number, and SQLite by a name.
+
+_CONFLICT_CODES = {
+    "40001",  # PostgreSQL: serialization failure
+    "40P01",  # PostgreSQL: deadlock
+    1020,  # MySQL: the record has changed since it was read
+    1205,  # MySQL: the wait for a lock timed out
+    1213,  # MySQL: deadlock
+}
+
+_REJECTION_CODES = {
+    "25P02",  # PostgreSQL: an earlier statement of the transaction has failed
+    3819,  # MySQL: a CHECK constraint is violated
+    4025,  # MariaDB: the same
+    "SQLITE_ERROR",  # SQLite: a mistake in the statement
+}
+"""The rejections that drivers do not raise as one of the classes that ``is_rejection`` lists."""
+
+_READ_ONLY_CODES = {"25006", 1792, "SQLITE_READONLY"}
 
 
 class Contention(Exception):
-    """A concurrent transaction interfered with this one, which must be retried."""
+    """A concurrent transaction interfered with this transaction, which must be retried."""
 
 
 def reason_of(error: DBAPIError) -> str:
-    """The database's message, without PostgreSQL's detail: that quotes whole rows, and the model reads refusals."""
-    primary = getattr(getattr(error.orig, "diag", None), "message_primary", None)
+    """Return the database's message, without PostgreSQL's detail. The detail quotes rows, and models read refusals."""
+    diagnostics = getattr(error.orig, "diag", None)
+    primary = getattr(diagnostics, "message_primary", None)
     return as_one_line(primary or error.orig or error)
 
 
 def is_conflict(error: DBAPIError) -> bool:
     """Whether a transaction lost against a concurrent one, and can be repeated at once."""
-    return bool(_codes(error) & {"40001", "40P01", 1020, 1205, 1213})
+    return bool(_codes(error) & _CONFLICT_CODES)
 
 
 def is_rejection(error: DBAPIError) -> bool:
     """Whether the database would reject the statement again: for a constraint, a trigger, a privilege or a mistake."""
     if any(table in (error.statement or "") for table in BOOKKEEPING.tables):
-        # No other choice of arguments would help.
+        # A failure in the kit's own tables is no reason to refuse the call: no other arguments would help.
         return False
     rejected = isinstance(error, IntegrityError | DataError | ProgrammingError | NotSupportedError)
-    return rejected or bool(_codes(error) & {"25P02", 3819, 4025, "SQLITE_ERROR"})
+    return rejected or bool(_codes(error) & _REJECTION_CODES)
 
 
 def is_read_only(error: DBAPIError) -> bool:
     """Whether a write failed because the transaction is read-only."""
-    return bool(_codes(error) & {"25006", 1792, "SQLITE_READONLY"})
+    return bool(_codes(error) & _READ_ONLY_CODES)
 
 
 def _codes(error: DBAPIError) -> set[str | int]:
-    named = (getattr(error.orig, name, None) for name in ("sqlstate", "sqlite_errorname"))
-    return {code for code in (*named, *getattr(error.orig, "args", ())[:1]) if isinstance(code, str | int)}
+    """Return the codes of an error, from each place where one of the drivers puts its code."""
+    of_postgresql = getattr(error.orig, "sqlstate", None)
+    of_sqlite = getattr(error.orig, "sqlite_errorname", None)
+    arguments = getattr(error.orig, "args", ())
+    of_mysql = arguments[0] if arguments else None
+    return {code for code in (of_postgresql, of_sqlite, of_mysql) if isinstance(code, str | int)}

@@ -1,11 +1,19 @@
 """Captures the row images of every INSERT, UPDATE and DELETE that SQLAlchemy builds, as Seata's AT mode does.
 
-``Rows``, an ORM session and Core statements all pass through here. The dialect detects what does not.
+A tool's function only says what to write, but its undo needs to know what was there before. So ``Capture`` listens to
+the call's connection. For ``UPDATE items SET price = 7 WHERE id = 17`` it does this:
+
+1. Before the statement, it locks and reads the rows that meet the ``WHERE``: ``{"id": 17, "price": 9}``.
+2. After the statement, it reads the same rows again by their keys: ``{"id": 17, "price": 7}``.
+3. It keeps each pair of images as a ``Change``, for the journal.
+
+``Rows``, an ORM session and Core statements all pass through here. Raw SQL and triggers do not. The dialect detects
+their writes afterwards, and the call is then refused; see ``check_accounted``.
 """
 
 import re
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +24,8 @@ from sqlalchemy.exc import InvalidRequestError
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.wording import for_developer
 from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
-from countermand.tools.sql.tables import Change, Definition, Image, Tables, differing, matches, part, row_name
+from countermand.tools.sql.images import Change, Image, differing_columns, matches, only_columns, row_name
+from countermand.tools.sql.tables import Definition, RowId, Tables
 
 COUNTS = "countermand_counts"
 """The SQLAlchemy execution option that marks an update as an addition to counters. Its value lists their columns."""
@@ -24,6 +33,8 @@ COUNTS = "countermand_counts"
 _ENDS_TRANSACTION = re.compile(
     r"(^|;)(\s|--[^\n]*\n|/\*.*?\*/)*+(COMMIT|END|ABORT|ROLLBACK(?! TO SAVEPOINT sa_))\b", re.IGNORECASE | re.DOTALL
 )
+"""Matches a statement that ends a transaction, also after comments. SQLAlchemy's own savepoints are named ``sa_…``."""
+
 _UPSERTS = re.compile(r"\b(ON CONFLICT|ON DUPLICATE KEY|(INSERT|UPDATE)\s+(OR\s+)?(REPLACE|IGNORE))\b", re.IGNORECASE)
 
 Parameters = Mapping[str, object]
@@ -34,7 +45,7 @@ class _Target:
     """A row that the running statement changes, and the rows that an ``ON UPDATE`` action would change with it."""
 
     key: Image
-    before: Image | None
+    before: Image
     referrers: Mapping[ForeignKey, list[Image]] = field(default_factory=dict[ForeignKey, list[Image]])
 
 
@@ -43,24 +54,34 @@ class Capture:
 
     Attributes:
         changes: In order; an undo reverses them one by one, the last first.
-        plain: Whether the undo needs no rehearsal: each statement changed one row of a ``TableVersion.plain`` table.
+        needs_rehearsal: Whether only a trial can show that the undo works. No trial is needed if each statement
+            changed one row of a ``TableVersion.plain`` table.
     """
 
     def __init__(self, tables: Tables) -> None:
         self.changes: list[Change] = []
-        self.plain = True
-        self._tables, self._connection = tables, tables.connection
+        self.needs_rehearsal = False
+        self._tables = tables
+        self._connection = tables.connection
+        # The rows of the running UPDATE or DELETE.
         self._targets: list[_Target] = []
-        self._deleting: list[tuple[str, Image]] = []
+        # The rows whose ON DELETE actions are being carried out, the outermost first.
+        self._deleting: list[RowId] = []
+        # For each open savepoint, the number of changes that were made before it.
         self._savepoints: list[int] = []
-        self._missed: ToolRefused | None = None
+        # Why a statement that has already run could not be captured.
+        self._uncaptured: ToolRefused | None = None
 
     @contextmanager
     def listening(self) -> Generator[None]:
-        """Capture the body's writes. Raises ``ToolRefused`` if it writes anything else that is not harmless."""
+        """Capture the writes of the ``with`` block.
+
+        Raises:
+            ToolRefused: The block has made a write that was not captured, and that is not declared harmless.
+        """
         listeners = {
-            "before_execute": self._before,
-            "after_execute": self._after,
+            "before_execute": self._before_statement,
+            "after_execute": self._after_statement,
             "before_cursor_execute": _check_sql,
             "savepoint": self._savepoint,
             "release_savepoint": self._release_savepoint,
@@ -75,138 +96,218 @@ class Capture:
         finally:
             for name, listener in listeners.items():
                 event.remove(self._connection, name, listener)
-        if self._missed:
-            raise self._missed
+
+        if self._uncaptured:
+            raise self._uncaptured
         check_accounted(self._tables)
 
-    def _before(
+    def _before_statement(
         self, *, clauseelement: object, multiparams: Sequence[Parameters], params: Parameters, **_: object
     ) -> None:
+        """Lock and read the rows that an UPDATE or a DELETE is about to change."""
         statement = clauseelement
         if not isinstance(statement, Update | Delete):
             return
-        definition, deleting = self._table_of(statement), isinstance(statement, Delete)
-        where = true() if statement.whereclause is None else statement.whereclause
-        rows = [
-            (part(image, definition.key), image)
-            for parameters in multiparams or [params]
-            for image in self._tables.images(definition, statement.table, where, parameters, deleting=deleting)
-        ]
-        if deleting and any(foreign_key.on_delete not in PASSIVE for foreign_key in definition.children):
-            for key, _image in rows:
-                self._detach(definition, key)
-            # Rows of this table may have been among the referrers.
-            rows = [(key, image) for key, _image in rows if (image := self._tables.image(definition, key))]
-        following = [] if deleting else _following(definition)
-        self._targets = [
-            _Target(key, image, {foreign_key: self._tables.referrers(foreign_key, key) for foreign_key in following})
-            for key, image in rows
-        ]
 
-    def _after(self, *, clauseelement: object, result: CursorResult[Any], **_: object) -> None:
+        definition = self._table_of(statement)
+        deleting = isinstance(statement, Delete)
+        where = true() if statement.whereclause is None else statement.whereclause
+        images: list[Image] = []
+        # A bulk statement is executed once for each set of parameters.
+        for parameters in multiparams or [params]:
+            images += self._tables.images(definition, statement.table, where, parameters, deleting=deleting)
+
+        if deleting:
+            self._targets = self._prepare_delete(definition, images)
+        else:
+            self._targets = self._prepare_update(definition, images)
+
+    def _prepare_update(self, definition: Definition, images: Sequence[Image]) -> list[_Target]:
+        """Read the referrers of the rows to be updated, before an ``ON UPDATE`` action can change them."""
+        foreign_keys = _foreign_keys_that_follow_updates(definition)
+        targets: list[_Target] = []
+        for image in images:
+            key = only_columns(image, definition.key)
+            referrers = {foreign_key: self._tables.referrers(foreign_key, key) for foreign_key in foreign_keys}
+            targets.append(_Target(key, image, referrers))
+        return targets
+
+    def _prepare_delete(self, definition: Definition, images: Sequence[Image]) -> list[_Target]:
+        """Carry out the ``ON DELETE`` actions of the rows to be deleted, and return the rows that are then left."""
+        targets = [_Target(only_columns(image, definition.key), image) for image in images]
+        if all(foreign_key.on_delete in PASSIVE for foreign_key in definition.children):
+            return targets
+
+        for target in targets:
+            self._run_on_delete_actions(definition, target.key)
+
+        # In a table that refers to itself, the actions may have changed or deleted some of the targets.
+        remaining: list[_Target] = []
+        for target in targets:
+            image = self._tables.image(definition, target.key)
+            if image is not None:
+                remaining.append(_Target(target.key, image))
+        return remaining
+
+    def _run_on_delete_actions(self, definition: Definition, key: Image) -> None:
+        """Delete or detach the rows that refer to a row, as the database's ``ON DELETE`` actions would.
+
+        The database would do that unseen. Our own statements are captured like the tool's, children before their
+        parent. So the undo, which runs backwards, inserts the parent before the rows that refer to it.
+        """
+        row = RowId(definition.name, key)
+        if row in self._deleting:
+            raise ToolRefused(f"deleting {row_name(definition.name, key.values())} cascades in a cycle")
+
+        self._deleting.append(row)
+        try:
+            for foreign_key in definition.children:
+                if foreign_key.on_delete not in PASSIVE:
+                    self._run_on_delete_action(foreign_key, row)
+        finally:
+            self._deleting.pop()
+
+    def _run_on_delete_action(self, foreign_key: ForeignKey, parent: RowId) -> None:
+        for referrer in self._tables.referrers(foreign_key, parent.key):
+            child = self._tables.writable(foreign_key.child)
+            child_key = only_columns(referrer, child.key)
+            if RowId(child.name, child_key) == parent:
+                # A row that refers to itself is deleted by the statement that is already running.
+                continue
+            action = _on_delete_statement(foreign_key, child)
+            self._connection.execute(action.where(matches(child.table, child_key)))
+
+    def _after_statement(self, *, clauseelement: object, result: CursorResult[Any], **_: object) -> None:
+        """Record the changes of a statement that has just run."""
         try:
             if isinstance(clauseelement, Insert):
-                self._inserted(clauseelement, result)
+                self._record_insert(clauseelement, result)
             elif isinstance(clauseelement, Update | Delete):
-                self._changed(clauseelement, result)
+                self._record_update_or_delete(clauseelement, result)
         except ToolRefused as refusal:
-            # The statement has run, so the call must fail even if the tool catches this.
-            self._missed = refusal
+            # The statement has run, so the call must fail even if the tool catches this refusal.
+            self._uncaptured = refusal
             raise
 
-    def _inserted(self, statement: Insert, result: CursorResult[Any]) -> None:
-        definition, columns = self._table_of(statement), list(statement.table.primary_key)
-        keys: Sequence[Sequence[object]] = []
-        with suppress(InvalidRequestError):
-            keys = [key or [None] for key in result.inserted_primary_key_rows]
-        if not keys or not columns or any(None in key for key in keys) or result.rowcount > len(keys):
+    def _record_insert(self, statement: Insert, result: CursorResult[Any]) -> None:
+        """Read each new row by its key, so that its image also has the values that the database has generated."""
+        definition = self._table_of(statement)
+        key_columns = list(statement.table.primary_key)
+        keys = _inserted_keys(result)
+        if not keys or not key_columns:
             raise ToolRefused(
                 f"the keys of the new rows of {definition.name} are unknown: use rows.insert or rows.session.add"
             )
-        self.plain &= len(keys) == 1
+        if len(keys) > 1:
+            self.needs_rehearsal = True
+
         for key in keys:
-            where = and_(*(column == value for column, value in zip(columns, key, strict=True)))
+            where = and_(*(column == value for column, value in zip(key_columns, key, strict=True)))
             images = self._tables.images(definition, statement.table, where)
             if len(images) != 1:
                 raise ToolRefused(f"{row_name(definition.name, key)} can't be found after its insert")
-            self.changes.append(self._change(definition, None, images[0]))
+            self.changes.append(self._account_for(definition, before=None, after=images[0]))
 
-    def _changed(self, statement: Update | Delete, result: CursorResult[Any]) -> None:
+    def _record_update_or_delete(self, statement: Update | Delete, result: CursorResult[Any]) -> None:
+        """Record the change to each target. Refuse the call if the statement has changed another number of rows."""
         definition = self._table_of(statement)
-        self.plain &= len(self._targets) <= 1
-        counters: Sequence[str] = statement.get_execution_options().get(COUNTS, ())
+        if len(self._targets) > 1:
+            self.needs_rehearsal = True
+
         for target in self._targets:
-            after = self._tables.image(definition, target.key)
-            if isinstance(statement, Delete) and after is not None:
-                raise ToolRefused(
-                    f"a trigger or rule keeps {row_name(definition.name, target.key.values())} from being deleted"
-                )
-            if isinstance(statement, Update) and after is None:
-                raise _new_key(definition)
-            change = self._change(definition, target.before, after, result.context.compiled_parameters[0])
-            cascaded = self._followed(target, change)
-            # A counter that other columns or rows are derived from does not commute.
-            derived = self._tables.significant(change.table, dict.fromkeys(change.written)).keys() - counters
-            if counters and not derived and not cascaded:
-                change = change.model_copy(update={"counted": True, "written": counters})
-            self.changes.append(change.model_copy(update={"cascaded": cascaded}))
+            if isinstance(statement, Delete):
+                self._record_delete(definition, target)
+            else:
+                assigned: Iterable[str] = result.context.compiled_parameters[0]
+                counters: Sequence[str] = statement.get_execution_options().get(COUNTS, ())
+                self._record_update(definition, target, assigned, counters)
+
         # SQLite counts the rows of a RETURNING only while they are fetched.
-        if result.rowcount != len(self._targets) and (result.rowcount or not result.returns_rows):
+        is_not_counted_yet = result.returns_rows and not result.rowcount
+        if result.rowcount != len(self._targets) and not is_not_counted_yet:
             raise ToolRefused(
                 f"the statement changed {result.rowcount} rows of {definition.name}, not {len(self._targets)}"
             )
 
-    def _followed(self, target: _Target, parent: Change) -> tuple[Change, ...]:
-        """Record what ``ON UPDATE SET`` did to referrers, and return what ``ON UPDATE CASCADE`` did."""
+    def _record_delete(self, definition: Definition, target: _Target) -> None:
+        if self._tables.image(definition, target.key) is not None:
+            row = row_name(definition.name, target.key.values())
+            raise ToolRefused(f"a trigger or rule keeps {row} from being deleted")
+        self.changes.append(self._account_for(definition, before=target.before, after=None))
+
+    def _record_update(
+        self, definition: Definition, target: _Target, assigned: Iterable[str], counters: Sequence[str]
+    ) -> None:
+        """Record the update of one row. The statement has set ``assigned``; ``rows.add`` has added to ``counters``."""
+        after = self._tables.image(definition, target.key)
+        if after is None:
+            raise _key_was_changed(definition)
+        change = self._account_for(definition, before=target.before, after=after, assigned=assigned)
+        cascaded = self._record_on_update_actions(target, change)
+
+        # Subtracting the amount is a correct undo only if nothing else is derived from the counter, by a trigger or
+        # by a cascade. Otherwise the addition is treated as an ordinary update.
+        derived = set(self._tables.significant(change.table, change.written)) - set(counters)
+        if counters and not derived and not cascaded:
+            change = change.model_copy(update={"counted": True, "written": counters})
+        self.changes.append(change.model_copy(update={"cascaded": cascaded}))
+
+    def _record_on_update_actions(self, target: _Target, parent: Change) -> tuple[Change, ...]:
+        """Capture what the ``ON UPDATE`` actions of foreign keys have done to the rows that refer to an updated row.
+
+        ``SET NULL`` and ``SET DEFAULT`` need an undo of their own, so they are added to the call's changes. The changes
+        of ``CASCADE`` are returned instead, because the database reverses them when the parent's value is restored.
+        """
         cascaded: list[Change] = []
         for foreign_key, referrers in target.referrers.items():
-            if not referrers or not differing(part(parent.before or {}, foreign_key.referred), parent.after or {}):
+            if not referrers or not parent.affects(foreign_key.referred):
                 continue
-            self.plain, child = False, self._tables.writable(foreign_key.child)
-            if any(set(further.referred) & set(foreign_key.columns) for further in child.children):
-                raise ToolRefused(
-                    f"the change would cascade through {child.name} to further tables, which can't be undone"
-                )
-            for before in referrers:
-                if (child.name, part(before, child.key)) == (parent.table, parent.key):
-                    raise ToolRefused(f"the change to {parent.name} cascades in a cycle")
-                after = self._tables.image(child, part(before, child.key))
-                if after is None:
-                    raise _new_key(child)
-                changes = cascaded if foreign_key.on_update == "CASCADE" else self.changes
-                changes.append(self._change(child, before, after))
+            self.needs_rehearsal = True
+            changes = self._changes_of_referrers(foreign_key, referrers, parent)
+            if foreign_key.on_update == "CASCADE":
+                cascaded += changes
+            else:
+                self.changes += changes
         return tuple(cascaded)
 
-    def _change(
-        self, definition: Definition, before: Image | None, after: Image | None, assigned: Iterable[str] = ()
+    def _changes_of_referrers(
+        self, foreign_key: ForeignKey, referrers: Sequence[Image], parent: Change
+    ) -> list[Change]:
+        """Read the referrers of an updated row again, and pair each with its image from before the update."""
+        child = self._tables.writable(foreign_key.child)
+        if any(set(further.referred) & set(foreign_key.columns) for further in child.children):
+            raise ToolRefused(f"the change would cascade through {child.name} to further tables, which can't be undone")
+
+        changes: list[Change] = []
+        for before in referrers:
+            key = only_columns(before, child.key)
+            if child.name == parent.table and key == parent.key:
+                raise ToolRefused(f"the change to {parent.name} cascades in a cycle")
+            after = self._tables.image(child, key)
+            if after is None:
+                raise _key_was_changed(child)
+            changes.append(self._account_for(child, before=before, after=after))
+        return changes
+
+    def _account_for(
+        self, definition: Definition, *, before: Image | None, after: Image | None, assigned: Iterable[str] = ()
     ) -> Change:
+        """Count one write to a row as captured, so that the dialect will not report it, and return its ``Change``."""
         self._tables.dialect.accounted[definition.name] += 1
-        self.plain &= definition.version.plain
+        if not definition.version.plain:
+            self.needs_rehearsal = True
+
         row = before or after or {}
-        key = part(row, definition.key)
+        key = only_columns(row, definition.key)
         if None in key.values() or len(key) < len(definition.key):
             raise ToolRefused(f"the primary key of {definition.name} is null or computed: an undo could not find it")
-        if before and after:
-            row = part(after, [*differing(before, after), *assigned])
-        kinds = {name: definition.kinds[name] for name in row}
-        return Change(table=definition.name, key=key, before=before, after=after, written=tuple(row), kinds=kinds)
 
-    def _detach(self, definition: Definition, key: Image) -> None:
-        """Carry out the ``ON DELETE`` actions of a row ourselves, so that they are captured in a reversible order."""
-        if (definition.name, key) in self._deleting:
-            raise ToolRefused(f"deleting {row_name(definition.name, key.values())} cascades in a cycle")
-        self._deleting.append((definition.name, key))
-        try:
-            for foreign_key in definition.children:
-                if foreign_key.on_delete in PASSIVE:
-                    continue
-                for referrer in self._tables.referrers(foreign_key, key):
-                    child = self._tables.writable(foreign_key.child)
-                    child_key = part(referrer, child.key)
-                    if (child.name, child_key) != (definition.name, key):
-                        self._connection.execute(_on_delete(foreign_key, child).where(matches(child.table, child_key)))
-        finally:
-            self._deleting.pop()
+        written = tuple(row)
+        if before and after:
+            # An update has also written the columns that it has set to the values that they already had.
+            written = tuple(only_columns(after, [*differing_columns(before, after), *assigned]))
+        kinds = {name: definition.kinds[name] for name in written}
+        return Change(table=definition.name, key=key, before=before, after=after, written=written, kinds=kinds)
 
     def _table_of(self, statement: Insert | Update | Delete) -> Definition:
         if not isinstance(statement.table, TableClause):
@@ -220,11 +321,14 @@ class Capture:
         self._savepoints.pop()
 
     def _rollback_savepoint(self, **_: object) -> None:
-        del self.changes[self._savepoints.pop() :]
-        self.plain = False
+        """Drop the changes that the tool has rolled back itself, as with ``rows.session.rollback()``."""
+        changes_before = self._savepoints.pop()
+        del self.changes[changes_before:]
+        self.needs_rehearsal = True
 
     def _refuse_commit(self, **_: object) -> None:
-        # After a failed commit SQLAlchemy sends no rollback.
+        """Keep the tool from committing its writes without their journal entry."""
+        # After a failed commit SQLAlchemy sends no rollback. Dropping the connection discards the transaction.
         self._connection.invalidate()
         raise _ends_transaction()
 
@@ -239,14 +343,32 @@ def check_accounted(tables: Tables) -> None:
         raise ToolRefused(for_developer(reason, f"if that may remain after an undo, declare harmless={stray}"))
 
 
-def _following(definition: Definition) -> list[ForeignKey]:
-    """The foreign keys whose rows change with an update. A change of the primary key is refused anyway."""
-    acting = (foreign_key for foreign_key in definition.children if foreign_key.on_update not in PASSIVE)
-    return [foreign_key for foreign_key in acting if set(foreign_key.referred) - set(definition.key)]
+def _inserted_keys(result: CursorResult[Any]) -> Sequence[Sequence[object]]:
+    """Return the primary keys of all rows that an INSERT has added. The list is empty if any of them is unknown."""
+    try:
+        reported = result.inserted_primary_key_rows
+    except InvalidRequestError:
+        # SQLAlchemy does not report the keys if the statement has a RETURNING of its own.
+        return []
+    keys: list[Sequence[object]] = [key for key in reported if key and None not in key]
+    is_complete = len(keys) == len(reported) and len(keys) >= result.rowcount
+    return keys if is_complete else []
 
 
-def _on_delete(foreign_key: ForeignKey, child: Definition) -> Update | Delete:
-    values: dict[str, Any] = dict.fromkeys(foreign_key.columns)
+def _foreign_keys_that_follow_updates(definition: Definition) -> list[ForeignKey]:
+    """Return the foreign keys whose ``ON UPDATE`` action may change other rows when this table is updated."""
+    following: list[ForeignKey] = []
+    for foreign_key in definition.children:
+        # A change of the primary key is refused anyway.
+        refers_to_primary_key = set(foreign_key.referred) <= set(definition.key)
+        if foreign_key.on_update not in PASSIVE and not refers_to_primary_key:
+            following.append(foreign_key)
+    return following
+
+
+def _on_delete_statement(foreign_key: ForeignKey, child: Definition) -> Update | Delete:
+    """Build the statement that does what a foreign key's ``ON DELETE`` action would do. The caller adds the WHERE."""
+    values: dict[str, Any] = dict.fromkeys(foreign_key.columns, None)
     match foreign_key.on_delete:
         case "CASCADE":
             return child.table.delete()
@@ -254,14 +376,17 @@ def _on_delete(foreign_key: ForeignKey, child: Definition) -> Update | Delete:
             return child.table.update().values(values)
         case "SET DEFAULT":
             for name in foreign_key.columns:
-                if isinstance(default := child.table.c[name].server_default, DefaultClause):
+                default = child.table.c[name].server_default
+                if isinstance(default, DefaultClause):
                     values[name] = default.arg
             return child.table.update().values(values)
         case _:
+            # PostgreSQL's SET NULL or SET DEFAULT for only some of the columns is not imitated.
             raise ToolRefused(f"rows of {child.name} refer to this row of {foreign_key.parent}: change them first")
 
 
 def _check_sql(*, statement: str, context: DefaultExecutionContext, **_: object) -> None:
+    """Refuse SQL that would end the call's transaction, and upserts, which may overwrite a row that has no image."""
     if _ENDS_TRANSACTION.search(statement):
         raise _ends_transaction()
     if context.is_crud and _UPSERTS.search(statement):
@@ -273,6 +398,7 @@ def _ends_transaction() -> ToolRefused:
     return ToolRefused("a tool must not end its transaction: it is committed when the function returns")
 
 
-def _new_key(definition: Definition) -> ToolRefused:
+def _key_was_changed(definition: Definition) -> ToolRefused:
+    """The refusal for an update after which a row is no longer found under its primary key."""
     key = ", ".join(definition.key)
     return ToolRefused(f"{definition.name}.{key} is the primary key: insert a new row and delete the old one")

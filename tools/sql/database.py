@@ -1,4 +1,9 @@
-"""``Database``: a SQL database that tools read and write, one transaction per call."""
+"""``Database`` and ``@sql_tool``: tools that read and write a SQL database, in one transaction per call.
+
+The user writes only the business rule. The rest of this package supplies the undo and the probe. A writing call passes
+through ``waiting.py`` (wait for other sagas), ``Transactions.transact`` (one transaction, in a thread), and
+``journal.py``, which runs the function with its ``Rows``, captures the changes, and marks the changed rows.
+"""
 
 import asyncio
 import inspect
@@ -40,16 +45,16 @@ from countermand.tools.sql.dialects.mysql import MySQL
 from countermand.tools.sql.dialects.postgresql import PostgreSQL
 from countermand.tools.sql.dialects.sqlite import SQLite
 from countermand.tools.sql.journal import find_by_key, preview_undo, undo_once, write_once
-from countermand.tools.sql.marks import SWEEP_EVERY, sweep, when_free
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.tables import Definition, Tables
+from countermand.tools.sql.waiting import SWEEP_EVERY, sweep, when_free
 
 T = TypeVar("T")
 
 _DIALECTS: dict[str, type[Dialect]] = {"sqlite": SQLite, "postgresql": PostgreSQL, "mysql": MySQL, "mariadb": MySQL}
 _MAX_CONFLICTS = 20
 _UNDO_WAIT = timedelta(seconds=5)
-"""How long one attempt at an undo waits for other sagas. Only a revocation has to."""
+"""How long one attempt at an undo waits for other sagas. Only a revocation has to wait: its marks were released."""
 
 if TYPE_CHECKING:
     from countermand.tools.langchain.saga_tool import SagaTool
@@ -102,14 +107,15 @@ class Database:
 
 @dataclass(frozen=True)
 class Transactions:
-    """One tool's access to its database. ``url`` is read for each transaction."""
+    """One tool's access to its database. ``url`` is called for each transaction, since the environment may change."""
 
     url: Callable[[], str]
     harmless: Harmless = field(default_factory=Harmless)
 
     async def write(self, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
         """Run a call's transaction once no other saga holds its rows. Raises as ``transact``, or ``ToolBusy``."""
-        if next(_pool(self.url()).calls) % SWEEP_EVERY == 0:
+        earlier_writes = next(_pool(self.url()).writes)
+        if earlier_writes % SWEEP_EVERY == 0:
             await sweep(self.transact)
         return await when_free(self.transact, work, call, lock_timeout)
 
@@ -118,6 +124,7 @@ class Transactions:
         try:
             return await when_free(self.transact, lambda tables: undo_once(tables, call), call, _UNDO_WAIT)
         except ToolBusy as busy:
+            # An undo must not end as refused because of a wait. As unavailable, it is tried again.
             raise ToolUnavailable(str(busy)) from busy
         except UndoConflict as error:
             raise UndoConflict(f"{error}; nothing was restored", error.conflict) from error
@@ -135,7 +142,8 @@ class Transactions:
             ToolRefused: ``work`` refuses, or the database rejects a statement. Nothing was changed.
             ToolUnavailable: The database can't be reached or is busy.
         """
-        pool, reason = _pool(self.url()), ""
+        pool = _pool(self.url())
+        reason = ""
         for attempt in range(1, _MAX_CONFLICTS + 1):
             try:
                 return await in_thread(partial(pool.run, work, self.harmless, writes=writes))
@@ -149,6 +157,7 @@ class Transactions:
                     raise ToolUnavailable(f"the database is unavailable: {reason}") from error
             except Contention as contention:
                 reason = str(contention)
+
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
         raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts in a row ({reason})")
 
@@ -159,19 +168,22 @@ class _Pool:
     def __init__(self, url: str) -> None:
         try:
             parsed = make_url(url)
-            if parsed.get_backend_name() not in _DIALECTS:
+            backend = parsed.get_backend_name()
+            if backend not in _DIALECTS:
                 raise ToolRefused(f"the database's URL can't be used: it must be one of {', '.join(_DIALECTS)}")
-            self._dialect = _DIALECTS[parsed.get_backend_name()]
+            self._dialect = _DIALECTS[backend]
             self._engine = self._dialect.engine(parsed)
         except (ArgumentError, ImportError) as error:
             raise ToolRefused(f"the database's URL can't be used: {as_one_line(error)}") from error
-        self.calls = count()
+
+        self.writes = count()
         self._definitions: dict[str, Definition] = {}
         self._has_bookkeeping = False
-        # SQLite's writers would poll for each other, and some would starve.
+        # SQLite allows one writer at a time. Without this lock, the others would poll, and some would starve.
         self._writing = Lock() if self._dialect is SQLite else nullcontext()
 
     def run(self, work: Callable[[Tables], T], harmless: Harmless, *, writes: bool) -> T:
+        """Run ``work`` in one transaction. The first use of a pool also creates the SQL kit's own tables."""
         if not self._has_bookkeeping:
             try:
                 self._create_bookkeeping()
@@ -191,13 +203,15 @@ class _Pool:
 
     @contextmanager
     def _transaction(self, *, writes: bool) -> Generator[Dialect]:
-        with self._writing if writes else nullcontext(), self._engine.connect() as connection, connection.begin():
+        lock = self._writing if writes else nullcontext()
+        with lock, self._engine.connect() as connection, connection.begin():
             dialect = self._dialect(connection)
             dialect.begin(writes=writes)
             yield dialect
 
 
 _pool = cache(_Pool)
+"""Returns the pool for a URL, which all tools of the process share."""
 
 
 # ``@sql_tool`` declares a tool from a function over rows.
@@ -242,11 +256,13 @@ def sql_tool(
             return rows.update("items", args.id, name=args.name).to(Item)
     """
     if isinstance(harmless, str) or isinstance(database.harmless, str):
-        # Among its characters could be "*".
+        # A string would be taken as one pattern per character, and the pattern "*" declares everything harmless.
         raise ToolDeclarationError('harmless takes a list, such as harmless=["audit_log"]')
+
     transactions = Transactions(lambda: database.url, Harmless((*database.harmless, *harmless)))
     execution = options.get("execution", Execution())
     if effect != "read":
+        # A write waits for other sagas within its attempt, so the attempt needs that much more time.
         options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
 
     def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> "SagaTool[ArgsT, ResultT]":
@@ -262,8 +278,11 @@ def sql_tool(
         async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
             return await transactions.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
 
-        forward.__name__, forward.__doc__ = function.__name__, function.__doc__
+        # The decorators read the tool's name, description and models from the function that they are given.
+        forward.__name__ = function.__name__
+        forward.__doc__ = function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
+
         if effect == "read":
             return read_only(**options)(forward)
         declare = compensable(
@@ -280,10 +299,11 @@ def sql_tool(
 
 def _signature(function: Callable[[Rows, ArgsT], ResultT]) -> tuple[type[ArgsT], type[ResultT]]:
     """The argument and result models in a function's annotations; the decorators check them."""
-    name, hints = function.__name__, get_type_hints(function)
+    hints = get_type_hints(function)
     parameters = list(inspect.signature(function).parameters)
-    if inspect.iscoroutinefunction(function) or len(parameters) != 2 or hints.get(parameters[0]) is not Rows:  # noqa: PLR2004 - rows and args
+    takes_rows_and_args = len(parameters) == 2 and hints.get(parameters[0]) is Rows  # noqa: PLR2004 - rows and args
+    if inspect.iscoroutinefunction(function) or not takes_rows_and_args:
         raise ToolDeclarationError(
-            f"tool {name!r} must be a function (rows: Rows, args: <a pydantic model>), without async"
+            f"tool {function.__name__!r} must be a function (rows: Rows, args: <a pydantic model>), without async"
         )
     return hints.get(parameters[1]), hints.get("return")  # pyright: ignore[reportReturnType] - checked there

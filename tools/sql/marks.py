@@ -1,53 +1,44 @@
 """Marks: locks on rows and unique values, which keep other sagas from making an open saga's step irreversible.
 
-A changed row is marked exclusively, and so is a unique value that appears or disappears. References to such a value
-share its mark. So do additions to a counter, by the escrow method (O'Neil, 1986): an addition is allowed if the
-constraints hold whichever of the open sagas are undone.
+A call's transaction commits at once, but its saga may be rolled back minutes later. Suppose that saga A inserts a
+customer, and saga B adds an order for that customer: A's undo can no longer delete the row. So each call leaves marks
+in the table ``MARKS``. A call that meets a conflicting mark raises ``Busy``, and waits for that saga (``waiting.py``).
+
+- A changed row is marked exclusively, and so is a unique value that appears or disappears.
+- References to such a value share its mark: many sagas may add orders for one customer.
+- Additions to a counter share the row's mark, by the escrow method (O'Neil, 1986): an addition is allowed if the
+  constraints hold whichever of the open sagas are undone. With ``CHECK (balance >= 0)`` and a balance of 10, of which
+  an open saga has added 8, a debit of 2 is allowed, and a debit of 3 has to wait.
+
+A mark is *held* until its saga is found to have ended. It then stays as a record of who wrote last, for revocations.
 """
 
-import asyncio
 import hashlib
 import json
-import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from decimal import Decimal
 from itertools import product
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Row, func, select
+from sqlalchemy import ColumnElement, Connection, Row, select
 from sqlalchemy.exc import DBAPIError
-from temporalio import activity
 
-from countermand.saga.history.runs import holds_locks
-from countermand.saga.model.errors import ToolBusy, ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.ids import parse_key
-from countermand.saga.model.locks import Wait, loses_deadlock
 from countermand.saga.model.types import StepContext
 from countermand.tools.sql.bookkeeping import MARKS, WAITS, is_rejection
-from countermand.tools.sql.tables import Change, Image, Tables, bound, matches, part, plus, row_name
+from countermand.tools.sql.images import Change, Image, as_parameters, matches, only_columns, plus, row_name
+from countermand.tools.sql.tables import Tables
 
 _Placed = Row[*tuple[Any, ...]]
-"""A row of ``MARKS``."""
+"""A mark that a step has placed: a row of ``MARKS``."""
+
+_PlacedByResource = Mapping[str, list[_Placed]]
 
 _PER_QUERY = 5_000
 """Resources in one statement; databases limit the number of parameters."""
-
-_log = logging.getLogger(__name__)
-
-T = TypeVar("T")
-
-SWEEP_EVERY = 32
-"""Writes between two sweeps. A sweep examines twice as many steps, so that held marks can't pile up."""
-
-_PLACE_SECONDS = 5.0
-"""How long the place of a killed worker's call stays in the queue."""
-
-_POLL_SECONDS = (0.02, 0.25)
-"""The shortest and the longest pause between two looks at the holders."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +52,19 @@ class Mark:
     name: str
     shared: bool
     change: Change | None = field(default=None, repr=False)  # a logged exception must not show the row
+
+    def conflicts_with(self, other: _Placed) -> bool:
+        """Whether this mark excludes another step's mark on, or wait for, the same resource."""
+        return not (self.shared and other.shared)
+
+
+@dataclass(frozen=True)
+class _Addition:
+    """An amount that an open saga has added to a counter, and that its undo would subtract."""
+
+    placed: _Placed
+    column: str
+    amount: Decimal
 
 
 @dataclass
@@ -77,6 +81,11 @@ class Busy(Exception):
     holders: Mapping[str, str] = field(default_factory=dict[str, str])
     ahead: Mapping[str, str] = field(default_factory=dict[str, str])
 
+    @property
+    def blocking_sagas(self) -> tuple[str, ...]:
+        """The ids of all sagas for which the call waits."""
+        return tuple(sorted({*self.holders.values(), *self.ahead.values()}))
+
 
 def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
     """Mark the rows and unique values that a call has changed.
@@ -90,25 +99,31 @@ def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) ->
     marks = list(marks_of(tables, changes))
     if not marks:
         return
-    held = _by_resource(tables.connection, marks, MARKS.c.held)
+
+    held = _find_placed(tables.connection, marks, MARKS.c.held)
     _check_queue(tables.connection, call, marks, held)
     _check_order(call, marks, held)
     _check_holders(tables, call, marks, held)
-    rows = [
-        {
-            "resource": mark.resource,
-            "shared": mark.shared,
-            "written": [*tables.significant(mark.change.table, dict.fromkeys(mark.change.written))]
-            if mark.change
-            else [],
-            "amounts": mark.change.amounts if mark.change else {},
-            "saga_id": call.saga_id,
-            "step_key": call.step_key,
-            "held": True,
-        }
-        for mark in marks
-    ]
-    tables.connection.execute(MARKS.insert(), rows)
+
+    tables.connection.execute(MARKS.insert(), [_as_row(tables, call, mark) for mark in marks])
+
+
+def _as_row(tables: Tables, call: StepContext, mark: Mark) -> dict[str, object]:
+    """Return the row of ``MARKS`` by which a call holds a mark."""
+    written: list[str] = []
+    amounts: dict[str, Decimal] = {}
+    if mark.change:
+        written = tables.significant(mark.change.table, mark.change.written)
+        amounts = mark.change.amounts
+    return {
+        "resource": mark.resource,
+        "shared": mark.shared,
+        "written": written,
+        "amounts": amounts,
+        "saga_id": call.saga_id,
+        "step_key": call.step_key,
+        "held": True,
+    }
 
 
 def check_refusal(tables: Tables, call: StepContext) -> None:
@@ -117,12 +132,17 @@ def check_refusal(tables: Tables, call: StepContext) -> None:
     That change may have caused the refusal and may still be undone, so the call has to wait and try again.
     """
     marks = [
-        Mark(_digest("row", table, key), row_name(table, key.values()), shared=False) for table, key in tables.locked
+        Mark(_digest("row", row.table, row.key), row_name(row.table, row.key.values()), shared=False)
+        for row in tables.locked
     ]
-    held = _by_resource(tables.connection, marks, MARKS.c.held)
+    held = _find_placed(tables.connection, marks, MARKS.c.held)
     _check_queue(tables.connection, call, marks, held)
-    exclusive = {resource: [other for other in others if not other.shared] for resource, others in held.items()}
-    _check_holders(tables, call, marks, exclusive)
+
+    # Additions to a counter are left out: a call that finds too little in stock is refused without waiting.
+    held_exclusively: dict[str, list[_Placed]] = {}
+    for resource, others in held.items():
+        held_exclusively[resource] = [other for other in others if not other.shared]
+    _check_holders(tables, call, marks, held_exclusively)
 
 
 def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
@@ -136,15 +156,22 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
     """
     own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
     if own is None or own.held:
+        # The step has changed nothing, or its marks have kept other sagas away all the time.
         return
+
     marks = list(marks_of(tables, changes))
-    later = _by_resource(tables.connection, marks, (MARKS.c.no > own.no) & (MARKS.c.saga_id != call.saga_id))
+    by_later_sagas = (MARKS.c.no > own.no) & (MARKS.c.saga_id != call.saga_id)
+    later = _find_placed(tables.connection, marks, by_later_sagas)
     for mark in marks:
+        if mark.change is None:
+            continue
         for other in later[mark.resource]:
-            if mark.change and set(mark.change.written) & set(other.written) and not (mark.shared and other.shared):
-                if other.held:
-                    raise Busy(mark, holders=_sagas([other]))
-                raise UndoConflict(f"{mark.name} was changed since by {other.step_key}")
+            same_columns = set(mark.change.written) & set(other.written)
+            if not same_columns or not mark.conflicts_with(other):
+                continue
+            if other.held:
+                raise Busy(mark, holders=_saga_by_step([other]))
+            raise UndoConflict(f"{mark.name} was changed since by {other.step_key}")
 
 
 def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
@@ -153,122 +180,175 @@ def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -
     Raises:
         Busy: The step's saga had committed and released its marks, and the undo conflicts with an open saga.
     """
-    own = MARKS.c.step_key == call.step_key
-    if not tables.connection.execute(MARKS.delete().where(own, MARKS.c.held)).rowcount:
-        # Again, now that the rows are locked.
-        check_last_writer(tables, call, changes)
-        marks = list(marks_of(tables, [change.inverse() for change in changes]))
-        _check_holders(tables, call, marks, _by_resource(tables.connection, marks, MARKS.c.held))
-        tables.connection.execute(MARKS.delete().where(own))
+    of_this_step = MARKS.c.step_key == call.step_key
+    were_still_held = tables.connection.execute(MARKS.delete().where(of_this_step, MARKS.c.held)).rowcount > 0
+    if were_still_held:
+        return
+
+    # This is a revocation, so other sagas have been free to use the rows. One of them may have written since the first
+    # check; now the undo has locked the rows.
+    check_last_writer(tables, call, changes)
+    # The undo is a write like any other, and must not get in the way of an open saga's undo.
+    marks = list(marks_of(tables, [change.inverse() for change in changes]))
+    held = _find_placed(tables.connection, marks, MARKS.c.held)
+    _check_holders(tables, call, marks, held)
+
+    tables.connection.execute(MARKS.delete().where(of_this_step))
 
 
 def marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
-    """The marks of the rows that were changed, of their unique values, and of the rows that they refer to."""
+    """Yield the marks of the rows that were changed, of their unique values, and of the rows that they refer to."""
     for change in changes:
         definition = tables.get(change.table)
-        yield Mark(_digest("row", change.table, change.key), change.name, change.counted, change)
-        for columns, condition in definition.unique.items():
-            # A soft delete frees a value of a partial index without changing it.
-            if change.affects([*columns, *condition]):
+        yield Mark(_digest("row", change.table, change.key), change.name, shared=change.counted, change=change)
+
+        for columns, condition_columns in definition.unique.items():
+            # A soft delete frees a value of a partial index by changing only a column of the index's condition.
+            if change.affects([*columns, *condition_columns]):
                 yield from _value_marks(change, columns, change.table, columns, shared=False)
+
         for foreign_key in definition.parents:
             if change.affects(foreign_key.columns):
                 yield from _value_marks(
                     change, foreign_key.columns, foreign_key.parent, foreign_key.referred, shared=True
                 )
+
         yield from marks_of(tables, change.cascaded)
 
 
 def _value_marks(
-    change: Change, columns: Sequence[str], table: str, unique: Sequence[str], *, shared: bool
+    change: Change, columns: Sequence[str], table: str, unique_columns: Sequence[str], *, shared: bool
 ) -> Iterator[Mark]:
     """Yield a mark for each unique value that a change writes to ``columns`` or removes from them.
 
-    ``table`` and ``unique`` name the unique key that the values belong to; for a foreign key, this is the parent's key.
+    ``table`` and ``unique_columns`` name the unique key that the values belong to. For a foreign key, that is the
+    parent's key, so that a reference to a value and a change of that value mark the same resource.
     """
-    before, after = (list(part(row or {}, columns).values()) for row in (change.before, change.after))
-    for values in (before, after) if before != after else (before,):
-        if len(values) == len(unique) and None not in values:
-            # The index may ignore case or padding. If it does not, this costs only a wait.
-            folded: Image = {name: str(value).strip().casefold() for name, value in zip(unique, values, strict=True)}
-            yield Mark(_digest("value", table, folded), row_name(table, values), shared)
+    old = list(only_columns(change.old_values, columns).values())
+    new = list(only_columns(change.new_values, columns).values())
+    distinct = [old] if old == new else [old, new]
+
+    for values in distinct:
+        # An insert has no old values, and a delete has no new ones. NULL is not unique, and refers to nothing.
+        if len(values) != len(unique_columns) or None in values:
+            continue
+        # The index may ignore case or padding. If it does not, treating such values as one costs only a wait.
+        folded: Image = {
+            name: str(value).strip().casefold() for name, value in zip(unique_columns, values, strict=True)
+        }
+        yield Mark(_digest("value", table, folded), row_name(table, values), shared)
 
 
-def _check_queue(
-    connection: Connection, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]
-) -> None:
-    """Raise ``Busy`` if a conflicting call began to wait earlier, unless this saga already holds the resource."""
-    wanted = {
-        mark.resource: mark
-        for mark in sorted(marks, key=lambda mark: not mark.shared)
-        if all(other.saga_id != call.saga_id for other in held[mark.resource])
-    }
+def _check_queue(connection: Connection, call: StepContext, marks: Sequence[Mark], held: _PlacedByResource) -> None:
+    """Raise ``Busy`` if a conflicting call began to wait earlier, so that calls are served in order of arrival."""
+    wanted: dict[str, Mark] = {}
+    # Exclusive marks come last, so that they replace shared marks on the same resource.
+    for mark in sorted(marks, key=lambda mark: not mark.shared):
+        # A saga does not queue for a resource that it already holds: the queue is waiting for that very saga.
+        already_holds = any(other.saga_id == call.saga_id for other in held[mark.resource])
+        if not already_holds:
+            wanted[mark.resource] = mark
+
+    # Of the conflicting calls ahead in the queue, this call waits for the last.
     busy = None
-    for wait in connection.execute(select(WAITS).where(WAITS.c.until > time.time()).order_by(WAITS.c.since)).all():
+    queue = select(WAITS).where(WAITS.c.until > time.time()).order_by(WAITS.c.since)
+    for wait in connection.execute(queue).all():
         if wait.step_key == call.step_key:
             break
         mark = wanted.get(wait.resource)
-        if mark and wait.saga_id != call.saga_id and not (mark.shared and wait.shared):
+        if mark and wait.saga_id != call.saga_id and mark.conflicts_with(wait):
             busy = Busy(mark, ahead={wait.step_key: wait.saga_id})
     if busy:
         raise busy
 
 
-def _check_order(call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:
+def _check_order(call: StepContext, marks: Sequence[Mark], held: _PlacedByResource) -> None:
     """Refuse a call if a later step of its saga, running in parallel, already holds a conflicting mark.
 
     A rollback undoes the later step first, and that undo would find its rows changed by this call.
     """
     for mark in marks:
         for other in held[mark.resource]:
-            step = parse_key(other.step_key)
-            later = step and step[:2] == (call.saga_id, call.execution) and step.step_no > call.step_no
-            if later and not (mark.shared and other.shared):
+            if _is_later_step(other.step_key, call) and mark.conflicts_with(other):
                 raise ToolRefused(f"a parallel call changed {mark.name} first: call this tool again")
 
 
-def _check_holders(tables: Tables, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:
+def _is_later_step(step_key: str, call: StepContext) -> bool:
+    """Whether a key is that of a step of the call's own saga, with a higher number than the call's."""
+    step = parse_key(step_key)
+    if step is None:
+        return False
+    is_same_saga = step.saga_id == call.saga_id and step.execution == call.execution
+    return is_same_saga and step.step_no > call.step_no
+
+
+def _check_holders(tables: Tables, call: StepContext, marks: Sequence[Mark], held: _PlacedByResource) -> None:
+    """Raise ``Busy`` if another saga holds a conflicting mark, or if the call would make that saga's undo fail."""
     for mark in marks:
         others = [other for other in held[mark.resource] if other.saga_id != call.saga_id]
-        blocking = [other for other in others if not (mark.shared and other.shared)]
+        blocking = [other for other in others if mark.conflicts_with(other)]
         if others and not blocking and mark.change:
-            blocking = _endangered(tables, mark.change, others)
+            # All these sagas share the mark of a row, so they add to its counters.
+            blocking = _endangered_additions(tables, mark.change, others)
         if blocking:
-            raise Busy(mark, holders=_sagas(blocking))
+            raise Busy(mark, holders=_saga_by_step(blocking))
 
 
-def _endangered(tables: Tables, change: Change, additions: Sequence[_Placed]) -> list[_Placed]:
-    """Return the other sagas' additions to a counter whose undo would violate a constraint after ``change``.
+def _endangered_additions(tables: Tables, change: Change, others: Sequence[_Placed]) -> list[_Placed]:
+    """Return the marks of other sagas' additions to a row whose undo would violate a constraint after ``change``.
 
-    The list is empty if the row stays valid whichever additions are undone.
+    The list is empty if the row stays valid whichever additions are undone. Only the worst cases are tried: a counter
+    is lowest if all its credits are undone, and highest if all its debits are.
     """
-    amounts = [(other, name, Decimal(amount)) for other in additions for name, amount in other.amounts.items()]
-    definition = tables.get(change.table)
-    columns = sorted({*change.amounts, *(name for _, name, _ in amounts)} & {*definition.stored})
-    # Each counter at its lowest or its highest. A single counter has moved away from one of its bounds.
-    extremes = product((True, False), repeat=len(columns))
-    if len(columns) == len(change.amounts) == 1:
-        extremes = [(change.amounts[columns[0]] < 0,)]
-    for extreme in extremes:
-        lowest = dict(zip(columns, extreme, strict=True))
-        undone = [(other, name, amount) for other, name, amount in amounts if (amount > 0) == lowest.get(name)]
-        if undone and not _accepts_without(tables, change, [(name, amount) for _, name, amount in undone]):
-            return [other for other, _, _ in undone]
+    additions: list[_Addition] = []
+    for other in others:
+        for column, amount in other.amounts.items():
+            additions.append(_Addition(other, column, Decimal(amount)))
+
+    counters = set(change.amounts) | {addition.column for addition in additions}
+    # A migration may have dropped a column since an addition.
+    existing = sorted(counters.intersection(tables.get(change.table).stored))
+
+    for is_lowest in _worst_cases(change, existing):
+        undone: list[_Addition] = []
+        for addition in additions:
+            is_credit = addition.amount > 0
+            if addition.column in is_lowest and is_credit == is_lowest[addition.column]:
+                undone.append(addition)
+        if undone and not _accepts_without(tables, change, undone):
+            return [addition.placed for addition in undone]
     return []
 
 
-def _accepts_without(tables: Tables, change: Change, amounts: Sequence[tuple[str, Decimal]]) -> bool:
-    """Return True if the database would accept the changed row with ``amounts`` subtracted from its columns."""
+def _worst_cases(change: Change, counters: Sequence[str]) -> Iterator[dict[str, bool]]:
+    """Yield each combination of the counters' extremes. True stands for a counter's lowest value, False its highest."""
+    if len(counters) == 1 and len(change.amounts) == 1:
+        # The other extreme was valid before this change, and the change has moved the counter away from that bound.
+        counter = counters[0]
+        is_debit = change.amounts[counter] < 0
+        yield {counter: is_debit}
+        return
+    for extremes in product((True, False), repeat=len(counters)):
+        yield dict(zip(counters, extremes, strict=True))
+
+
+def _accepts_without(tables: Tables, change: Change, additions: Sequence[_Addition]) -> bool:
+    """Whether the database would accept the changed row if ``additions`` were undone.
+
+    Only the database knows the row's constraints, so the subtraction is tried in a savepoint, and rolled back.
+    """
     definition = tables.get(change.table)
-    values = part(tables.image(definition, change.key) or {}, dict(amounts))
+    row = tables.image(definition, change.key) or {}
+    values = only_columns(row, [addition.column for addition in additions])
     if not values:
         return False
-    for name, amount in amounts:
-        values[name] = plus(values[name], amount.copy_negate())
+    for addition in additions:
+        values[addition.column] = plus(values[addition.column], addition.amount.copy_negate())
+
     try:
         with tables.connection.begin_nested() as savepoint:
             update = definition.table.update().where(matches(definition.table, change.key))
-            tables.connection.execute(update.values(bound(values)))
+            tables.connection.execute(update.values(as_parameters(values)))
             savepoint.rollback()
     except DBAPIError as error:
         if is_rejection(error):
@@ -277,152 +357,22 @@ def _accepts_without(tables: Tables, change: Change, amounts: Sequence[tuple[str
     return True
 
 
-def _by_resource(connection: Connection, marks: Sequence[Mark], where: ColumnElement[bool]) -> dict[str, list[_Placed]]:
+def _find_placed(connection: Connection, marks: Sequence[Mark], where: ColumnElement[bool]) -> _PlacedByResource:
+    """Read the rows of ``MARKS`` that meet a condition, for each resource of ``marks``."""
     placed: dict[str, list[_Placed]] = {mark.resource: [] for mark in marks}
     resources = list(placed)
     for start in range(0, len(resources), _PER_QUERY):
-        chosen = MARKS.c.resource.in_(resources[start : start + _PER_QUERY])
-        for row in connection.execute(select(MARKS).where(where, chosen)):
+        in_batch = MARKS.c.resource.in_(resources[start : start + _PER_QUERY])
+        for row in connection.execute(select(MARKS).where(where, in_batch)):
             placed[row.resource].append(row)
     return placed
 
 
-def _sagas(marks: Iterable[_Placed]) -> dict[str, str]:
+def _saga_by_step(marks: Iterable[_Placed]) -> dict[str, str]:
     return {mark.step_key: mark.saga_id for mark in marks}
 
 
 def _digest(kind: str, table: str, values: Image) -> str:
+    """Return the ``resource`` of a row or of a unique value: a name of fixed length, however long the values are."""
     texts = sorted((name, str(value)) for name, value in values.items())
     return hashlib.sha256(json.dumps([kind, table, texts]).encode()).hexdigest()
-
-
-# Waits for other sagas' marks, between transactions: in order of arrival, bounded, and with deadlock detection.
-#
-# A commit does not touch the database. Whoever meets a mark asks Temporal whether its saga has ended, so no crash can
-# leave a row locked.
-
-
-class Transact(Protocol):
-    """Runs a function in a transaction."""
-
-    async def __call__(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
-        """Return what ``work`` returns."""
-        ...
-
-
-async def when_free(transact: Transact, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
-    """Run ``work`` in a transaction, and wait and retry for as long as another saga's marks block it.
-
-    Raises:
-        ToolBusy: The call is still blocked after ``lock_timeout``, or has lost a deadlock. Nothing was changed.
-    """
-    waiter = _Waiter(transact, call, lock_timeout)
-    blockers: tuple[str, ...] = ()
-    try:
-        while True:
-            try:
-                return await transact(work)
-            except Busy as busy:
-                if not await _release_ended(transact, busy.holders):
-                    blockers = _blockers(busy)
-                    await waiter.wait(busy)
-    except ToolBusy:
-        _log.warning("Saga %s gave up waiting for a row held by %s", call.saga_id, ", ".join(blockers))
-        raise
-    finally:
-        await waiter.leave()
-
-
-async def sweep(transact: Transact) -> None:
-    """Check a random sample of the steps that hold marks, and release the marks of those whose sagas have ended.
-
-    Otherwise, marks that block no call would pile up and slow down additions to a counter, which read all its marks.
-    """
-    step = (MARKS.c.step_key, MARKS.c.saga_id)
-    sample = select(*step).where(MARKS.c.held).group_by(*step).order_by(func.random()).limit(2 * SWEEP_EVERY)
-    held = await transact(lambda tables: tables.connection.execute(sample).all(), writes=False)
-    await _release_ended(transact, {mark.step_key: mark.saga_id for mark in held})
-
-
-async def _release_ended(transact: Transact, steps: Mapping[str, str]) -> bool:
-    """Release the marks of those steps whose sagas have ended; returns whether there were any."""
-    # Outside an activity, as in a test of the tool, calls belong to no saga.
-    sagas = list(set(steps.values())) if activity.in_activity() else []
-    answers = await asyncio.gather(*(holds_locks(activity.client(), saga_id) for saga_id in sagas))
-    holding = dict(zip(sagas, answers, strict=True))
-    ended = [step_key for step_key, saga_id in steps.items() if not holding.get(saga_id)]
-    if ended:
-        release = MARKS.update().where(MARKS.c.step_key.in_(ended)).values(held=False)
-        await transact(lambda tables: tables.connection.execute(release))
-    return bool(ended)
-
-
-class _Waiter:
-    """One call's place in the queue."""
-
-    def __init__(self, transact: Transact, call: StepContext, timeout: timedelta) -> None:
-        self._transact, self._call, self._timeout = transact, call, timeout
-        self._since = time.time()
-        self._until = self._since + timeout.total_seconds()
-        self._renewed = 0.0
-
-    async def wait(self, busy: Busy) -> None:
-        """Join the queue, and wait until one of the blocking steps no longer blocks the call."""
-        await self._transact(lambda tables: self._enqueue(tables, busy))
-        pause, longest = _POLL_SECONDS
-        while True:
-            if time.time() >= self._until:
-                raise ToolBusy.timed_out(busy.mark.name, self._timeout)
-            if time.time() > self._renewed + _PLACE_SECONDS / 3:
-                await self._transact(lambda tables: self._enqueue(tables, busy))
-            await asyncio.sleep(pause)
-            pause = min(1.5 * pause, longest)
-            if await _release_ended(self._transact, busy.holders):
-                return
-            if not await self._transact(lambda tables: self._still_blocked(tables, busy), writes=False):
-                return
-
-    async def leave(self) -> None:
-        """Remove the call from the queue. If the database is unavailable, the queue entry expires by itself."""
-        if self._renewed:
-            with suppress(ToolUnavailable):
-                await self._transact(self._dequeue)
-
-    def _enqueue(self, tables: Tables, busy: Busy) -> None:
-        self._renewed = time.time()
-        self._dequeue(tables)
-        # A call that began later may have queued first. It will wait for this one, which must not wait for it too.
-        earlier = select(WAITS.c.saga_id).where(WAITS.c.step_key.in_(busy.ahead), WAITS.c.since < self._since)
-        blockers = {*busy.holders.values(), *tables.connection.scalars(earlier)}
-        tables.connection.execute(
-            WAITS.insert().values(
-                step_key=self._call.step_key,
-                saga_id=self._call.saga_id,
-                resource=busy.mark.resource,
-                shared=busy.mark.shared,
-                waits_for=sorted(blockers),
-                since=self._since,
-                until=self._renewed + _PLACE_SECONDS,
-            )
-        )
-
-    def _dequeue(self, tables: Tables) -> None:
-        own_or_expired = (WAITS.c.step_key == self._call.step_key) | (WAITS.c.until < time.time())
-        tables.connection.execute(WAITS.delete().where(own_or_expired))
-
-    def _still_blocked(self, tables: Tables, busy: Busy) -> bool:
-        waits = tables.connection.execute(select(WAITS).where(WAITS.c.until > time.time())).all()
-        held = select(MARKS.c.step_key).where(MARKS.c.held, MARKS.c.step_key.in_(busy.holders))
-        if busy.holders and busy.holders.keys() - set(tables.connection.scalars(held)):
-            return False
-        ahead = {wait.step_key for wait in waits if wait.resource == busy.mark.resource and wait.since < self._since}
-        if busy.ahead.keys() - ahead:
-            return False
-        graph = [Wait(wait.since, wait.saga_id, tuple(wait.waits_for)) for wait in waits]
-        if loses_deadlock(Wait(self._since, self._call.saga_id, _blockers(busy)), graph):
-            raise ToolBusy.deadlocked(busy.mark.name)
-        return True
-
-
-def _blockers(busy: Busy) -> tuple[str, ...]:
-    return tuple(sorted({*busy.holders.values(), *busy.ahead.values()}))

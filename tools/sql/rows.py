@@ -8,7 +8,8 @@ from sqlalchemy import ColumnElement, Select, Table, and_, select
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.capture import COUNTS
-from countermand.tools.sql.tables import Tables, bound, encoded, number, plus, row_name
+from countermand.tools.sql.images import as_number, as_parameters, plus, row_name, to_image_value
+from countermand.tools.sql.tables import RowId, Tables
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
@@ -28,8 +29,8 @@ class Row(dict[str, Any]):
 class Rows:
     """The rows of a database in one transaction, by table and primary key (the value of each of its columns).
 
-    Rows that a writing tool reads with ``get`` and ``find`` are locked until its transaction ends, so that nobody
-    changes them meanwhile.
+    Rows that a writing tool reads with ``get`` and ``find`` are locked until its transaction ends, so that no other
+    transaction changes them meanwhile.
 
     Attributes:
         connection: The transaction. SQLAlchemy's ``insert``, ``update`` and ``delete`` on it are undone too; a write in
@@ -38,7 +39,8 @@ class Rows:
     """
 
     def __init__(self, tables: Tables, key: str = "") -> None:
-        self.connection, self.key = tables.connection, key
+        self.connection = tables.connection
+        self.key = key
         self._tables = tables
         self._session: Session | None = None
 
@@ -58,7 +60,7 @@ class Rows:
             ToolRefused: The table or the row does not exist.
         """
         known = self.table(table)
-        matching = self._read(known, _is(known, *key))
+        matching = self._read(known, _has_key(known, *key))
         if not matching:
             raise _missing(table, *key)
         return matching[0]
@@ -70,11 +72,13 @@ class Rows:
             ToolRefused: The table or a column does not exist.
         """
         known = self._with_columns(table, *equal)
-        return self._read(known, and_(True, *(known.c[name] == value for name, value in equal.items())))
+        conditions = [known.c[name] == value for name, value in equal.items()]
+        return self._read(known, and_(True, *conditions))
 
     def select(self, statement: Select[*tuple[Any, ...]]) -> list[Row]:
         """Run any SQLAlchemy ``select`` over ``table``; locks nothing."""
         if self._session is not None and self._session.autoflush:
+            # Like a query of the ORM, this one sees the session's pending changes.
             self._session.flush()
         return [Row(row) for row in self.connection.execute(statement).mappings()]
 
@@ -93,13 +97,15 @@ class Rows:
             ToolRefused: The table or a column does not exist.
         """
         self._sync_session()
-        inserted = self.connection.execute(self._with_columns(table, *values).insert().values(values))
-        return self.get(table, *(inserted.inserted_primary_key or ()))
+        known = self._with_columns(table, *values)
+        inserted = self.connection.execute(known.insert().values(values))
+        key = inserted.inserted_primary_key or ()
+        return self.get(table, *key)
 
     def update(self, table: str, /, *key: object, **values: object) -> Row:
         """Set columns of the row with the primary key ``key``, and return the changed row.
 
-        Other sagas that write to the row wait until this one has ended. For a stock or a balance, use ``add``.
+        Other sagas that write to the row wait until this saga has ended. For a stock or a balance, use ``add``.
 
         Raises:
             ToolRefused: The table, the row or a column does not exist.
@@ -107,7 +113,7 @@ class Rows:
         known = self._with_columns(table, *values)
         if values:
             self._sync_session()
-            self.connection.execute(known.update().where(_is(known, *key)).values(values))
+            self.connection.execute(known.update().where(_has_key(known, *key)).values(values))
         return self.get(table, *key)
 
     def add(self, table: str, /, *key: object, **amounts: float | Decimal) -> Row:
@@ -120,15 +126,21 @@ class Rows:
             ToolRefused: The row does not exist, or a value is not a number.
         """
         known = self._with_columns(table, *amounts)
-        where = _is(known, *key)
+        where = _has_key(known, *key)
         self._sync_session()
+
+        # There is at most one row. If there is none, ``get`` refuses the call below.
         for before in self._tables.images(self._tables.get(table), known, where):
             for name, amount in amounts.items():
-                if not (number(before.get(name)).is_finite() and number(amount).is_finite()):
+                are_numbers = as_number(before.get(name)).is_finite() and as_number(amount).is_finite()
+                if not are_numbers:
                     raise ToolRefused(f"can't add {amount!r} to {name} of {row_name(table, key)}: both must be numbers")
-            totals = bound({name: plus(before[name], number(amount)) for name, amount in amounts.items()})
-            counting: dict[str, Any] = {COUNTS: tuple(amounts)}
-            self.connection.execute(known.update().where(where).values(totals).execution_options(**counting))
+
+            totals = {name: plus(before[name], as_number(amount)) for name, amount in amounts.items()}
+            update = known.update().where(where).values(as_parameters(totals))
+            # The option tells ``Capture`` that this update is an addition.
+            options: dict[str, Any] = {COUNTS: tuple(amounts)}
+            self.connection.execute(update.execution_options(**options))
         return self.get(table, *key)
 
     def delete(self, table: str, /, *key: object) -> None:
@@ -139,7 +151,8 @@ class Rows:
         """
         known = self.table(table)
         self._sync_session()
-        if not self.connection.execute(known.delete().where(_is(known, *key))).rowcount:
+        deleted = self.connection.execute(known.delete().where(_has_key(known, *key)))
+        if not deleted.rowcount:
             raise _missing(table, *key)
 
     def __enter__(self) -> Self:
@@ -160,22 +173,29 @@ class Rows:
             self._session.expire_all()
 
     def _with_columns(self, table: str, *columns: str) -> Table:
+        """Return a table, or refuse the call if the table lacks one of ``columns``."""
         known = self.table(table)
         if unknown := [name for name in columns if name not in known.c]:
             raise ToolRefused(f"{table} has no column {unknown[0]!r}; its columns: {', '.join(known.c.keys())}")
         return known
 
     def _read(self, table: Table, where: ColumnElement[bool]) -> list[Row]:
-        wanted = select(table).where(where)
-        if not self.key:
-            return self.select(wanted)
-        rows = self.select(wanted.with_for_update(key_share=True))
-        key = table.primary_key.columns.keys()
-        self._tables.locked += [(table.fullname, {name: encoded(row[name]) for name in key}) for row in rows]
+        """Return the rows that meet a condition. In a writing call, lock them too."""
+        query = select(table).where(where)
+        is_read_only = not self.key
+        if is_read_only:
+            return self.select(query)
+
+        rows = self.select(query.with_for_update(key_share=True))
+        key_columns = table.primary_key.columns.keys()
+        for row in rows:
+            row_key = {name: to_image_value(row[name]) for name in key_columns}
+            self._tables.locked.append(RowId(table.fullname, row_key))
         return rows
 
 
-def _is(table: Table, *key: object) -> ColumnElement[bool]:
+def _has_key(table: Table, *key: object) -> ColumnElement[bool]:
+    """Build the condition for the row with a primary key. Refuses a key with the wrong number of values."""
     columns = list(table.primary_key)
     if not columns or len(columns) != len(key):
         names = ", ".join(column.name for column in columns) or "none"

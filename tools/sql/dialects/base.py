@@ -1,4 +1,9 @@
-"""``Dialect``: what the SQL kit needs to know from a database, within one transaction."""
+"""``Dialect``: what the SQL kit needs to know from a database, within one transaction.
+
+Above all, the kit must notice the writes that it has not captured, because an undo would leave them behind. If a call
+updates one row of ``orders`` and a trigger adds a row to ``log``, then ``accounted`` has ``{"orders": 1}``, while the
+database has counted a write to ``log`` too. ``stray_writes`` reports that difference.
+"""
 
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -31,10 +36,17 @@ class ForeignKey:
 
 
 def from_column_pairs(pairs: Iterable[Sequence[str]]) -> list[ForeignKey]:
-    """Group ordered rows of (child, constraint, parent, on delete, on update, column, referred column)."""
+    """Build foreign keys from the rows of a catalog, which has one row for each column of a key.
+
+    A row is (child, constraint, parent, on delete, on update, column, referred column). The rows of one key must be
+    adjacent, and in the order of its columns.
+    """
     keys: list[ForeignKey] = []
-    for (child, _, parent, on_delete, on_update), of_key in groupby(pairs, lambda pair: pair[:5]):
-        columns, referred = zip(*(pair[5:] for pair in of_key), strict=True)
+    for constraint, group in groupby(pairs, lambda pair: pair[:5]):
+        child, _name, parent, on_delete, on_update = constraint
+        rows = list(group)
+        columns = tuple(row[5] for row in rows)
+        referred = tuple(row[6] for row in rows)
         keys.append(ForeignKey(child, columns, parent, referred, on_delete, on_update))
     return keys
 
@@ -83,7 +95,7 @@ class Dialect(ABC):
 
     @classmethod
     def engine(cls, url: URL, **options: object) -> Engine:
-        """An engine whose JSON columns accept pydantic models."""
+        """Create an engine whose JSON columns accept pydantic models, and whose errors do not quote parameters."""
         return create_engine(url, pool_pre_ping=True, hide_parameters=True, json_serializer=_to_json, **options)
 
     @abstractmethod
@@ -100,7 +112,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def watch(self) -> None:
-        """Begin to observe writes."""
+        """Begin to observe writes, for ``stray_writes``."""
 
     @abstractmethod
     def stray_writes(self, harmless: Harmless) -> list[str]:
@@ -123,7 +135,8 @@ class Dialect(ABC):
 
     def quoted(self, name: str) -> str:
         """Quote ``table`` or ``schema.table`` for use in a SQL statement."""
-        return ".".join(map(self.connection.dialect.identifier_preparer.quote, name.split(".")))
+        quote = self.connection.dialect.identifier_preparer.quote
+        return ".".join(quote(part) for part in name.split("."))
 
 
 def _to_json(value: object) -> str:

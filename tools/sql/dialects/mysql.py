@@ -44,9 +44,15 @@ class MySQL(Dialect):
         schema, _, table = name.rpartition(".")
         if not inspect(self.connection).has_table(table, schema or None):
             return None
+
+        # Even a read of no rows takes a lock, for which a migration has to wait until the transaction ends.
         self.connection.exec_driver_sql(f"SELECT 1 FROM {self.quoted(name)} LIMIT 0")  # noqa: S608 - a quoted name
         definition: str = self.connection.exec_driver_sql(f"SHOW CREATE TABLE {self.quoted(name)}").one()[1]
+        # The definition includes the next generated key, which changes with every insert. It lacks the foreign keys
+        # of other tables that refer to this one.
         version = re.sub(r" AUTO_INCREMENT=\d+", "", definition) + repr(self.foreign_keys(name))
+
+        # Other storage engines, such as MyISAM, have no transactions.
         unwritable = "" if "ENGINE=InnoDB" in definition else "it is no InnoDB table"
         if self.connection.exec_driver_sql(_TRIGGERS, (schema or None, table)).first():
             unwritable = "it has triggers, and MySQL does not report what they write"
@@ -62,9 +68,11 @@ class MySQL(Dialect):
 
     @override
     def stray_writes(self, harmless: Harmless) -> list[str]:
+        # Whatever could write unnoticed has been refused beforehand, by ``identify`` and ``watch``.
         return []
 
 
 def _refuse_raw_writes(*, statement: str, context: DefaultExecutionContext, **_: object) -> None:
+    """Refuse a statement unless SQLAlchemy has built it as an INSERT, UPDATE or DELETE, or it writes nothing."""
     if not context.is_crud and not _WRITES_NOTHING.match(statement):
         raise ToolRefused(f"raw SQL can't be undone; write with rows or rows.session: {as_one_line(statement)}")

@@ -39,7 +39,8 @@ ORDER BY oid"""  # noqa: S608 - made of constants
 
 _UNIQUE_INDEXES = "SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indisunique AND indrelid = to_regclass(%s)"
 
-# With the catalogs, which reveal DDL, TRUNCATE and large objects.
+# The rows that this connection has written, by table; partitions count for their parent. The catalogs are included,
+# because their writes reveal DDL, TRUNCATE and large objects.
 _WRITES = f"""
 SELECT {_name("coalesce(pg_partition_root(oid)::oid, oid)")}, sum(writes)::bigint
 FROM (SELECT oid, pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid)
@@ -81,8 +82,10 @@ class PostgreSQL(Dialect):
         oid = self.connection.exec_driver_sql("SELECT to_regclass(%s)::oid", (self.quoted(name),)).scalar()
         if oid is None:
             return None
+        # Even a read of no rows takes a lock, for which a migration has to wait until the transaction ends.
         self.connection.exec_driver_sql(f"SELECT FROM {self.quoted(name)} LIMIT 0")
-        return TableVersion(*self.connection.exec_driver_sql(_TABLE, (oid,)).one())
+        table = self.connection.exec_driver_sql(_TABLE, (oid,)).one()
+        return TableVersion(table.name, table.version, plain=table.plain)
 
     @override
     def foreign_keys(self, name: str) -> list[ForeignKey]:
@@ -107,8 +110,15 @@ class PostgreSQL(Dialect):
         self.connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
         surplus = self._writes()
         surplus.subtract(self._writes_before + self.accounted)
-        stray = sorted(table for table, rows in surplus.items() if rows < 0 or (rows and table not in harmless))
-        return [CATALOG if table.startswith("pg_") else table for table in stray]
+
+        stray: list[str] = []
+        for table, rows in sorted(surplus.items()):
+            # Fewer writes than were captured means that the images are wrong, which no declaration makes harmless.
+            has_too_few = rows < 0
+            has_too_many = rows > 0 and table not in harmless
+            if has_too_few or has_too_many:
+                stray.append(CATALOG if table.startswith("pg_") else table)
+        return stray
 
     @override
     def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:
@@ -121,6 +131,7 @@ class PostgreSQL(Dialect):
 
     @override
     def reinsert(self, table: Table, values: Mapping[str, BindParameter[object]]) -> None:
+        # A key that is GENERATED ALWAYS can be written only with OVERRIDING SYSTEM VALUE.
         columns = ", ".join(map(self.connection.dialect.identifier_preparer.quote, values))
         placeholders = ", ".join(["%s"] * len(values))
         self.connection.exec_driver_sql(
@@ -129,4 +140,5 @@ class PostgreSQL(Dialect):
         )
 
     def _writes(self) -> Counter[str]:
+        """The number of rows that this connection has written to each table, by the server's count."""
         return Counter({row[0]: row[1] for row in self.connection.exec_driver_sql(_WRITES)})

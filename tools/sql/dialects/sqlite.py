@@ -1,4 +1,8 @@
-"""SQLite counts the rows that a connection writes, and its authorizer names what a statement may write."""
+"""SQLite counts the rows that a connection writes, and its authorizer names what a statement may write.
+
+The count is one number for all tables, so it only shows *that* there were stray writes. To say *where*, the dialect
+collects suspects: SQLite calls the authorizer for each table and column that a statement or its triggers could write.
+"""
 
 import re
 import sqlite3
@@ -42,8 +46,10 @@ class SQLite(Dialect):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
         self._driver = cast("sqlite3.Connection", connection.connection.driver_connection)
-        self._changes_before = self._schema_before = 0
-        self._captured = False
+        self._changes_before = 0
+        self._schema_before = 0
+        self._statement_is_captured = False
+        # The tables that raw SQL or a trigger may have written, each with the column if the write is an update.
         self._suspects: set[tuple[str, str | None]] = set()
 
     @override
@@ -53,11 +59,13 @@ class SQLite(Dialect):
         if not file.exists():
             # SQLite would create an empty database.
             raise ToolUnavailable(f"the database {file.absolute()} does not exist")
-        # We send BEGIN ourselves, and the authorizer sees a statement only while it is compiled.
+        # The driver must not begin transactions, because ``begin`` does. Nor may it cache statements: the authorizer
+        # sees a statement only while it is compiled.
         return super().engine(url, connect_args={"isolation_level": None, "cached_statements": 0}, **options)
 
     @override
     def begin(self, *, writes: bool) -> None:
+        # A connection from the pool may still have the authorizer of an earlier transaction.
         self._driver.set_authorizer(None)
         self._driver.executescript(f"PRAGMA foreign_keys = ON; PRAGMA query_only = {not writes}")
         # SQLite locks no rows. A write takes the database's lock first, so that what it reads stays valid.
@@ -68,6 +76,7 @@ class SQLite(Dialect):
         table = self.connection.exec_driver_sql(_TABLE, (name.removeprefix("main."),)).first()
         if table is None:
             return None
+
         clause = _RESOLVES_CONFLICTS.search(table.sql)
         unwritable = f"its {clause[0]} drops rows unnoticed" if clause else ""
         return TableVersion(table.name, str(table.version), plain=not table.triggers, unwritable=unwritable)
@@ -82,7 +91,8 @@ class SQLite(Dialect):
 
     @override
     def watch(self) -> None:
-        self._changes_before, self._schema_before = self._driver.total_changes, self._schema_version()
+        self._changes_before = self._driver.total_changes
+        self._schema_before = self._schema_version()
         event.listen(self.connection, "before_cursor_execute", self._note_statement, named=True)
         self._driver.set_authorizer(self._note_access)
 
@@ -90,21 +100,33 @@ class SQLite(Dialect):
     def stray_writes(self, harmless: Harmless) -> list[str]:
         if self._schema_version() != self._schema_before:
             return [CATALOG]
-        surplus = self._driver.total_changes - self._changes_before - self.accounted.total()
+
+        written = self._driver.total_changes - self._changes_before
+        surplus = written - self.accounted.total()
         if surplus == 0:
             return []
         if surplus < 0 or not self._suspects:
+            # No suspect explains the difference, so it must be in one of the tables that were captured.
             return sorted(self.accounted)
-        names = {f"{table}.{column}" if column else table for table, column in self._suspects if table not in harmless}
-        return sorted(name for name in names if name not in harmless)
+
+        stray: set[str] = set()
+        for table, column in self._suspects:
+            name = f"{table}.{column}" if column else table
+            if table not in harmless and name not in harmless:
+                stray.add(name)
+        return sorted(stray)
 
     def _schema_version(self) -> int:
         return self.connection.exec_driver_sql("PRAGMA schema_version").scalar_one()
 
     def _note_statement(self, *, context: DefaultExecutionContext, **_: object) -> None:
-        self._captured = context.is_crud
+        """Note for the authorizer whether SQLAlchemy has built the next statement, so that ``Capture`` sees it."""
+        self._statement_is_captured = context.is_crud
 
     def _note_access(self, action: int, table: str | None, column: str | None, _: object, trigger: str | None) -> int:
-        if action in _WRITES and table and not table.startswith("sqlite_") and (trigger or not self._captured):
+        """The authorizer: allow everything, but note each write that is not captured as a suspect."""
+        if action not in _WRITES or not table or table.startswith("sqlite_"):
+            return sqlite3.SQLITE_OK
+        if trigger or not self._statement_is_captured:
             self._suspects.add((table, column))
         return sqlite3.SQLITE_OK
