@@ -34,34 +34,43 @@ from countermand.saga.model.toolset import bound
 
 ResponseT = TypeVar("ResponseT", bound="Response")
 
-KEY_TAG, TOOL_TAG = "countermand:key", "countermand:tool"
-"""The tags of resources with the key of the step and the name of the tool that made them."""
+KEY_TAG = "countermand:key"
+"""The tag of a resource with the key of the step that made the resource."""
+
+TOOL_TAG = "countermand:tool"
+"""The tag of a resource with the name of the tool that made the resource."""
 
 THROTTLED_DELAY = timedelta(seconds=5)
 
 _THROTTLED = frozenset(
-    {"RequestLimitExceeded", "RequestThrottled", "Throttling", "ThrottlingException", "TooManyRequestsException"}
-    # Route 53 applies one batch at a time.
-    | {"PriorRequestNotComplete"}
+    {
+        "RequestLimitExceeded",
+        "RequestThrottled",
+        "Throttling",
+        "ThrottlingException",
+        "TooManyRequestsException",
+        "PriorRequestNotComplete",  # Route 53 applies one batch at a time.
+    }
 )
 
 ValueT = TypeVar("ValueT")
 
-SETTLES_WITHIN = timedelta(minutes=30)
+PENDING_DEADLINE = timedelta(minutes=30)
 """How long to wait for a pending change at AWS; most take a minute or two."""
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
+_FIRST_PAUSE_SECONDS = 0.1
+_LONGEST_PAUSE_SECONDS = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class AwsAccount:
-    """The account that tools act in; what is None is found by boto3: environment, profile, role.
+    """The account that tools act in. For a value that is None, boto3 looks in the environment, profile and role.
 
     Attributes:
         endpoint_url: The URL of all services, for a simulator.
         region: The region.
         access_key_id: The id of the access key.
-        secret_access_key: Its secret.
+        secret_access_key: The access key's secret.
         visible_within: How long a new resource may be missing from lists.
     """
 
@@ -96,36 +105,45 @@ def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[Non
 
 def visible_within() -> timedelta:
     """How long a new resource may be missing from lists."""
-    return _account.get()().visible_within
+    return _current_account().visible_within
+
+
+def _current_account() -> AwsAccount:
+    get_account = _account.get()
+    return get_account()
 
 
 async def call(service: str, operation: str, model: type[ResponseT], **params: object) -> ResponseT:
     """Call an operation, such as ``run_instances`` of ``ec2``.
 
     Raises:
-        Refused: It had no effect.
-        ToolUnavailable: It may have had an effect.
+        Refused: The call had no effect.
+        ToolUnavailable: The call may have had an effect.
     """
 
     def send() -> object:
-        return cast("Callable[..., object]", getattr(_client(_account.get()(), service), operation))(**params)
+        client = _client(_current_account(), service)
+        method = cast("Callable[..., object]", getattr(client, operation))
+        return method(**params)
 
-    return model.model_validate(await _answered(operation, send))
+    return model.model_validate(await _send_in_thread(operation, send))
 
 
 async def call_all(service: str, operation: str, model: type[ResponseT], **params: object) -> ResponseT:
-    """Read all pages of a list."""
+    """Like ``call``, for an operation that returns a list in pages. The result has the items of all pages."""
 
     def send() -> object:
-        return _client(_account.get()(), service).get_paginator(operation).paginate(**params).build_full_result()
+        paginator = _client(_current_account(), service).get_paginator(operation)
+        return paginator.paginate(**params).build_full_result()
 
-    return model.model_validate(await _answered(operation, send))
+    return model.model_validate(await _send_in_thread(operation, send))
 
 
-async def _answered(operation: str, send: Callable[[], object]) -> object:
+async def _send_in_thread(operation: str, send: Callable[[], object]) -> object:
+    """Run a boto3 request, and convert its errors to ``ToolRefused`` or ``ToolUnavailable``."""
     try:
         # boto3 has no asynchronous interface. A cancelled call ends in its thread, by the client's timeouts.
-        # Its debug messages contain the session token of temporary credentials.
+        # botocore's debug messages contain the session token of temporary credentials.
         with without_logs_of("botocore"):
             return await in_thread(send)
     except ClientError as error:
@@ -141,7 +159,7 @@ async def _answered(operation: str, send: Callable[[], object]) -> object:
 
 @lru_cache(maxsize=16)
 def _client(account: AwsAccount, service: str) -> BaseClient:
-    # Temporal retries, after asking whether an earlier attempt landed.
+    # boto3 must not retry. Temporal does, after asking whether an earlier attempt landed.
     config = Config(retries={"total_max_attempts": 1}, connect_timeout=3, read_timeout=6)
     secret = account.secret_access_key
     session = boto3.Session(
@@ -154,23 +172,32 @@ def _client(account: AwsAccount, service: str) -> BaseClient:
 
 
 def _refused_or_unavailable(operation: str, error: ClientError) -> ToolRefused | ToolUnavailable:
+    """Classify an error response by whether the call may have had an effect, and is worth another attempt."""
     detail = error.response.get("Error", {})
-    code, message = detail.get("Code", ""), detail.get("Message", "")
-    text = f"AWS {operation}: {message.removesuffix('.')} ({code})"
+    code = detail.get("Code", "")
+    message = detail.get("Message", "").removesuffix(".")
+    text = f"AWS {operation}: {message} ({code})"
     if code in _THROTTLED:
         return ToolUnavailable(text, retry_after=THROTTLED_DELAY)
+
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    return ToolUnavailable(text) if status >= HTTPStatus.INTERNAL_SERVER_ERROR else Refused(text, code)
-
-
-# Waiting for AWS, whose lists and states lag behind what was done.
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return ToolUnavailable(text)
+    return Refused(text, code)
 
 
 async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
-    """Read again, with growing pauses, until the value is truthy or the time is over; returns the last value."""
-    # Only the pauses count, so the last read begins after the time is over, however slow the others were.
-    left, pause = within.total_seconds(), _FIRST_PAUSE
-    while not (value := await read()) and left > 0:
-        await asyncio.sleep(min(pause, left))
-        left, pause = left - pause, min(2 * pause, _LONGEST_PAUSE)
-    return value
+    """Read, with growing pauses, until the value is truthy or the time is over. Returns the last value.
+
+    The lists of AWS lag behind, so one empty answer does not prove that a resource does not exist.
+    """
+    # Only the pauses count, so the last read begins after the time is over, however slow the other reads were.
+    seconds_left = within.total_seconds()
+    pause = _FIRST_PAUSE_SECONDS
+    while True:
+        value = await read()
+        if value or seconds_left <= 0:
+            return value
+        await asyncio.sleep(min(pause, seconds_left))
+        seconds_left -= pause
+        pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)

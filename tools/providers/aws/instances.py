@@ -1,8 +1,11 @@
 """EC2 instances: launched once for each step, and terminated.
 
-The client token is a digest of the step's key. EC2 keeps it until at least 24 hours after the termination, and refuses
-a launch that arrives late. Only a token that was never used can't be blocked: such an undo is repeated when no
-launch can still run (``rejects_late_calls=False``), and asks repeatedly before it believes that there is no instance.
+A launch sends a digest of the step's key as its client token. If the launch is repeated, EC2 returns the same
+instances. It keeps the token until at least 24 hours after their termination, so a repeat that arrives late
+launches nothing.
+
+But a token that was never used can't be blocked. An undo that finds no instance is therefore repeated when no launch
+can still be running (``rejects_late_calls=False``), and it polls, because a new instance can be missing from lists.
 Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
 """
 
@@ -16,7 +19,7 @@ from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
-    SETTLES_WITHIN,
+    PENDING_DEADLINE,
     TOOL_TAG,
     Refused,
     Response,
@@ -98,10 +101,10 @@ class Reservations(Response):
 
 
 async def launch(step: StepContext, wanted: Launch) -> Instances:
-    """Launch instances."""
+    """Launch instances. A repeat of the step gets the instances of the first attempt."""
     tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
     subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
-    made = await call(
+    reservation = await call(
         "ec2",
         "run_instances",
         Reservation,
@@ -113,35 +116,44 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
         TagSpecifications=[{"ResourceType": "instance", "Tags": tags}],
         **subnet,
     )
-    if any(instance.state.name in _GONE for instance in made.instances):
+    if any(instance.state.name in _GONE for instance in reservation.instances):
+        # The step was undone. EC2 still knows the client token, and has answered with the old instances.
         raise ToolRefused("an earlier attempt launched these instances, and they were terminated since")
-    return _result(made.instances)
+    return _result(reservation.instances)
 
 
 async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
     """Whether a step's instances were launched, and are not terminated."""
     alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
-    return Probed(ProbeAnswer.LANDED, _result(alive)) if alive else Probed(ProbeAnswer.NOT_LANDED)
+    if not alive:
+        return Probed(ProbeAnswer.NOT_LANDED)
+    return Probed(ProbeAnswer.LANDED, _result(alive))
 
 
 async def terminate(step: StepContext, result: Instances | None) -> Undone | Pending:
     """Terminate a step's instances; pending while they shut down."""
-    ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
+    if result is None:
+        # The launch's response was lost, so its instances are looked up by the client token.
+        result = _result(await _launched(step))
+    ids = result.instance_ids
     if not ids:
         return Undone(effective=False)
+
     try:
+        # An undo that is already pending has sent the request, and only checks the progress.
         if step.undo_reference is None:
             await call("ec2", "terminate_instances", Response, InstanceIds=ids)
         states = {instance.state.name for instance in await describe(*ids)}
     except Refused as refused:
-        raise _not_visible(refused) from None
+        raise _retryable_if_not_found(refused) from None
+
     if states != {"terminated"}:
-        return Pending(reference=ids[0], deadline=SETTLES_WITHIN, message="the instances to shut down")
+        return Pending(reference=ids[0], deadline=PENDING_DEADLINE, message="the instances to shut down")
     return Undone(effective=True, detail=f"terminated {', '.join(ids)}")
 
 
 async def describe(*instance_ids: str) -> list[Instance]:
-    """Instances by id."""
+    """Read the instances with these ids from EC2."""
     return _instances(await call_all("ec2", "describe_instances", Reservations, InstanceIds=instance_ids))
 
 
@@ -151,15 +163,17 @@ async def list_instances(tool: str) -> list[ListedEffect]:
         {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
         {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},
     ]
-    launched: dict[str, list[str]] = {}
-    for instance in _instances(await call_all("ec2", "describe_instances", Reservations, Filters=filters)):
-        key = next(tag.value for tag in instance.tags if tag.key == KEY_TAG)
-        launched.setdefault(key, []).append(instance.instance_id)
-    return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in launched.items()]
+    described = await call_all("ec2", "describe_instances", Reservations, Filters=filters)
+
+    ids_by_step: dict[str, list[str]] = {}
+    for instance in _instances(described):
+        step_key = next(tag.value for tag in instance.tags if tag.key == KEY_TAG)
+        ids_by_step.setdefault(step_key, []).append(instance.instance_id)
+    return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in ids_by_step.items()]
 
 
 async def _launched(step: StepContext) -> list[Instance]:
-    """The instances of a step; new ones can be missing from the list for some time."""
+    """Find a step's instances by its client token. This polls, because EC2 can take some time to list new ones."""
     filters = [{"Name": "client-token", "Values": [_token(step)]}]
 
     async def listed() -> list[Instance]:
@@ -168,7 +182,7 @@ async def _launched(step: StepContext) -> list[Instance]:
     return await poll(listed, within=visible_within())
 
 
-def _not_visible(refused: Refused) -> ToolRefused | ToolUnavailable:
+def _retryable_if_not_found(refused: Refused) -> ToolRefused | ToolUnavailable:
     """Convert a "not found" refusal to a retryable error, since a new instance may not be visible yet."""
     if refused.code == "InvalidInstanceID.NotFound":
         return ToolUnavailable(str(refused), retry_after=TERMINATION_DELAY)
@@ -176,7 +190,7 @@ def _not_visible(refused: Refused) -> ToolRefused | ToolUnavailable:
 
 
 def _token(step: StepContext) -> str:
-    """A client token: at most 64 ASCII characters."""
+    """Derive the client token from the step's key. EC2 allows at most 64 ASCII characters."""
     return hashlib.sha256(step.step_key.encode()).hexdigest()
 
 

@@ -13,12 +13,13 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.providers.aws.connection import KEY_TAG, SETTLES_WITHIN, Refused, Response, call, call_all
-from countermand.tools.providers.aws.instances import Tag, describe
+from countermand.tools.providers.aws.connection import KEY_TAG, PENDING_DEADLINE, Refused, Response, call, call_all
+from countermand.tools.providers.aws.instances import Instance, Tag, describe
 
 PORT = 80
 
 _TAGS_PER_CALL = 20
+"""AWS describes the tags of at most this many resources in one call."""
 
 
 class Target(Frozen):
@@ -90,72 +91,100 @@ class TagDescriptions(Response):
 async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalancer:
     """Create a load balancer in front of instances, which may still be starting."""
     instances = await describe(*instance_ids)
-    if stopped := [instance.instance_id for instance in instances if instance.state.name not in {"pending", "running"}]:
+    stopped = [instance.instance_id for instance in instances if instance.state.name not in {"pending", "running"}]
+    if stopped:
         raise ToolRefused(f"{', '.join(stopped)}: not running: name only instances that run, or are starting")
     if len({instance.vpc_id for instance in instances}) != 1:
         raise ToolRefused("the instances are not in one VPC: create a load balancer for each VPC")
-    tags = [{"Key": KEY_TAG, "Value": step.step_key}]
-    name = _name(step)
-    made = await call(
-        "elbv2",
-        "create_target_group",
-        Groups,
-        Name=name,
-        Protocol="TCP",
-        Port=PORT,
-        VpcId=instances[0].vpc_id,
-        # Targets by address can be registered before they run.
-        TargetType="ip",
-        Tags=tags,
-    )
-    group = made.target_groups[0].target_group_arn
+
+    group = await _create_group(step, instances[0].vpc_id)
     try:
-        targets = [{"Id": instance.private_ip_address} for instance in instances]
-        await call("elbv2", "register_targets", Response, TargetGroupArn=group, Targets=targets)
-        subnets = sorted({instance.subnet_id for instance in instances})
-        created = await call(
-            "elbv2", "create_load_balancer", Balancers, Name=name, Type="network", Subnets=subnets, Tags=tags
-        )
-        balancer = created.load_balancers[0]
-        await call(
-            "elbv2",
-            "create_listener",
-            Response,
-            LoadBalancerArn=balancer.load_balancer_arn,
-            Protocol="TCP",
-            Port=PORT,
-            DefaultActions=[{"Type": "forward", "TargetGroupArn": group}],
-        )
+        balancer = await _create_balancer(step, group, instances)
     except Refused as refused:
-        # A part exists: this is not a refusal without an effect.
+        # The target group exists by now. A refusal would tell the saga that there is nothing to undo.
         raise ToolUnavailable(f"created only in part: {refused}") from None
     if balancer.state.code == "failed":
-        raise ToolUnavailable(f"created only in part: AWS could not set up {name}")
+        raise ToolUnavailable(f"created only in part: AWS could not set up {_resource_name(step)}")
     return _result(balancer)
 
 
+async def _create_group(step: StepContext, vpc_id: str) -> Group:
+    created = await call(
+        "elbv2",
+        "create_target_group",
+        Groups,
+        Name=_resource_name(step),
+        Protocol="TCP",
+        Port=PORT,
+        VpcId=vpc_id,
+        # Instances that are named by their address can be registered before they run.
+        TargetType="ip",
+        Tags=_tags(step),
+    )
+    return created.target_groups[0]
+
+
+async def _create_balancer(step: StepContext, group: Group, instances: list[Instance]) -> Balancer:
+    """Add the instances to the target group, and create a load balancer whose listener forwards to that group."""
+    targets = [{"Id": instance.private_ip_address} for instance in instances]
+    await call("elbv2", "register_targets", Response, TargetGroupArn=group.target_group_arn, Targets=targets)
+
+    created = await call(
+        "elbv2",
+        "create_load_balancer",
+        Balancers,
+        Name=_resource_name(step),
+        Type="network",
+        Subnets=sorted({instance.subnet_id for instance in instances}),
+        Tags=_tags(step),
+    )
+    balancer = created.load_balancers[0]
+
+    await call(
+        "elbv2",
+        "create_listener",
+        Response,
+        LoadBalancerArn=balancer.load_balancer_arn,
+        Protocol="TCP",
+        Port=PORT,
+        DefaultActions=[{"Type": "forward", "TargetGroupArn": group.target_group_arn}],
+    )
+    return balancer
+
+
 async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
-    """Whether a step's load balancer exists. It is complete once it has its listener."""
-    balancer, group = await _balancer(step), await _group(step)
+    """Probe a step's load balancer. If only some of its parts exist, the answer is ``UNKNOWN``."""
+    balancer = await _find_balancer(step)
+    group = await _find_group(step)
+    if balancer is None and group is None:
+        return Probed(ProbeAnswer.NOT_LANDED)
     if balancer is None:
-        return Probed(ProbeAnswer.NOT_LANDED if group is None else ProbeAnswer.UNKNOWN)
+        return Probed(ProbeAnswer.UNKNOWN)
+
+    # The listener is the last part that ``create`` makes.
     described = await call("elbv2", "describe_listeners", Listeners, LoadBalancerArn=balancer.load_balancer_arn)
-    complete = described.listeners and balancer.state.code != "failed"
-    return Probed(ProbeAnswer.LANDED, _result(balancer)) if complete else Probed(ProbeAnswer.UNKNOWN)
+    if not described.listeners or balancer.state.code == "failed":
+        return Probed(ProbeAnswer.UNKNOWN)
+    return Probed(ProbeAnswer.LANDED, _result(balancer))
 
 
 async def delete(step: StepContext) -> Undone | Pending:
-    """Delete a step's load balancer and its target group."""
-    balancer, group = await _balancer(step), await _group(step)
+    """Delete a step's load balancer and its target group, or whichever of them exists."""
+    balancer = await _find_balancer(step)
+    group = await _find_group(step)
+
     if balancer is not None:
         await call("elbv2", "delete_load_balancer", Response, LoadBalancerArn=balancer.load_balancer_arn)
-    try:
-        if group is not None:
+    if group is not None:
+        try:
             await call("elbv2", "delete_target_group", Response, TargetGroupArn=group.target_group_arn)
-    except Refused as refused:
-        if refused.code != "ResourceInUse":
-            raise
-        return Pending(reference=_name(step), deadline=SETTLES_WITHIN, message="the load balancer to disappear")
+        except Refused as refused:
+            if refused.code != "ResourceInUse":
+                raise
+            # A deleted load balancer keeps using its target group for a while.
+            return Pending(
+                reference=_resource_name(step), deadline=PENDING_DEADLINE, message="the load balancer to disappear"
+            )
     return Undone(effective=balancer is not None or group is not None)
 
 
@@ -172,29 +201,29 @@ async def list_load_balancers() -> list[ListedEffect]:
     """The load balancers that steps created; of a call that failed halfway, this may be only the target group."""
     groups = (await call_all("elbv2", "describe_target_groups", Groups)).target_groups
     balancers = (await call_all("elbv2", "describe_load_balancers", Balancers)).load_balancers
-    by_step = await _by_step([group.target_group_arn for group in groups])
-    by_step |= await _by_step([balancer.load_balancer_arn for balancer in balancers])
-    return [ListedEffect(key=key, kind="load_balancer", id=arn) for key, arn in by_step.items()]
+
+    arns_by_step = await _arns_by_step([group.target_group_arn for group in groups])
+    # A step that has both is listed by its load balancer.
+    arns_by_step.update(await _arns_by_step([balancer.load_balancer_arn for balancer in balancers]))
+    return [ListedEffect(key=key, kind="load_balancer", id=arn) for key, arn in arns_by_step.items()]
 
 
-async def _by_step(arns: list[str]) -> dict[str, str]:
+async def _arns_by_step(arns: list[str]) -> dict[str, str]:
     """Map step keys to ARNs, for those of the given resources that are tagged with a step's key."""
     by_step: dict[str, str] = {}
     for start in range(0, len(arns), _TAGS_PER_CALL):
-        some = arns[start : start + _TAGS_PER_CALL]
-        described = await call("elbv2", "describe_tags", TagDescriptions, ResourceArns=some)
-        by_step |= {
-            tag.value: description.resource_arn
-            for description in described.tag_descriptions
-            for tag in description.tags
-            if tag.key == KEY_TAG
-        }
+        batch = arns[start : start + _TAGS_PER_CALL]
+        described = await call("elbv2", "describe_tags", TagDescriptions, ResourceArns=batch)
+        for resource in described.tag_descriptions:
+            for tag in resource.tags:
+                if tag.key == KEY_TAG:
+                    by_step[tag.value] = resource.resource_arn
     return by_step
 
 
-async def _balancer(step: StepContext) -> Balancer | None:
+async def _find_balancer(step: StepContext) -> Balancer | None:
     try:
-        described = await call("elbv2", "describe_load_balancers", Balancers, Names=[_name(step)])
+        described = await call("elbv2", "describe_load_balancers", Balancers, Names=[_resource_name(step)])
     except Refused as refused:
         if refused.code != "LoadBalancerNotFound":
             raise
@@ -202,9 +231,9 @@ async def _balancer(step: StepContext) -> Balancer | None:
     return described.load_balancers[0]
 
 
-async def _group(step: StepContext) -> Group | None:
+async def _find_group(step: StepContext) -> Group | None:
     try:
-        described = await call("elbv2", "describe_target_groups", Groups, Names=[_name(step)])
+        described = await call("elbv2", "describe_target_groups", Groups, Names=[_resource_name(step)])
     except Refused as refused:
         if refused.code != "TargetGroupNotFound":
             raise
@@ -212,9 +241,14 @@ async def _group(step: StepContext) -> Group | None:
     return described.target_groups[0]
 
 
-def _name(step: StepContext) -> str:
+def _resource_name(step: StepContext) -> str:
     """Derive a resource name from the step's key. AWS allows at most 32 letters, digits and hyphens."""
     return f"cm-{hashlib.sha256(step.step_key.encode()).hexdigest()[:28]}"
+
+
+def _tags(step: StepContext) -> list[dict[str, str]]:
+    """The tags by which ``list_load_balancers`` attributes a resource to its step."""
+    return [{"Key": KEY_TAG, "Value": step.step_key}]
 
 
 def _result(balancer: Balancer) -> LoadBalancer:

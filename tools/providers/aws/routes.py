@@ -2,7 +2,11 @@
 
 A batch ``{DELETE the old records, CREATE the new ones}`` fails if a record was changed in the meantime, and so does the
 reverse batch that undoes it. A TXT record next to the address names the step; DNS shows it to everyone. Two sagas that
-route the same new host name both create this record, so only one of them succeeds.
+route the same new host name both create this record, so only one of them succeeds::
+
+    shop.example.com.               A     alias of the load balancer
+    _countermand.shop.example.com.  TXT   "countermand <the step's key>"
+
 Source: the documentation of ChangeResourceRecordSets.
 """
 
@@ -15,7 +19,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
-from countermand.tools.providers.aws.connection import SETTLES_WITHIN, Refused, Response, call, call_all
+from countermand.tools.providers.aws.connection import PENDING_DEADLINE, Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target
 
 HostName = Annotated[
@@ -25,7 +29,11 @@ HostName = Annotated[
 Records = tuple[JsonObject, ...]
 """Record sets, exactly as AWS returns them."""
 
-_OWNER, _LABEL = "_countermand.", "countermand "
+_MARKER_PREFIX = "_countermand."
+"""Precedes the host name in the name of the marker: the TXT record that names the step."""
+
+_LABEL = "countermand "
+"""Precedes the step's key in a marker's text, and in the comment of a batch."""
 
 
 class RouteHostName(Frozen):
@@ -76,77 +84,95 @@ class Changed(Response):
 
 async def current_records(hostname: str) -> Records:
     """The records of a host name that a route replaces."""
-    return await _current(await _zone_of(hostname), hostname)
+    return await _read_records(await _zone_of(hostname), hostname)
 
 
 async def replace(step: StepContext, route: RouteHostName) -> Routed | Pending:
     """Point a host name at load balancers, if it has the expected records; pending until the change has propagated."""
-    own = [(f"{route.hostname}.", "A"), (f"{_OWNER}{route.hostname}.", "TXT")]
+    # The batch deletes whatever ``replaces`` lists, so a model must not slip in the records of another host.
+    allowed = _names_and_types(route.hostname)
     for record in route.replaces:
-        if (record.get("Name"), record.get("Type")) not in own:
+        if (record.get("Name"), record.get("Type")) not in allowed:
             raise ToolRefused(
                 f"replaces: the {record.get('Type')} record of {record.get('Name')} is not an address of "
                 f"{route.hostname}: pass exactly what read_host_name returned"
             )
-    zone, made = await _zone_of(route.hostname), _records(step, route)
+
+    zone = await _zone_of(route.hostname)
+    new_records = _records_of_step(step, route)
     try:
-        changed = await _change(step, zone, route.replaces, made)
+        change = await _change(step, zone, route.replaces, new_records)
     except Refused:
-        if not _same(await _current(zone, route.hostname), made):
-            raise
-        # An earlier attempt did it.
-        return Routed(hostname=route.hostname)
-    return await _spread(changed.id, route)
+        current = await _read_records(zone, route.hostname)
+        if _are_same(current, new_records):
+            # The batch failed because an earlier attempt of this step has already replaced the records.
+            return Routed(hostname=route.hostname)
+        raise
+    return await _routed_once_propagated(change.id, route)
 
 
 async def find_replacement(step: StepContext, route: RouteHostName) -> Routed | Pending | None:
     """Probe a step: return its result (or ``Pending``) if the host name has the step's records, and otherwise None."""
-    if not _same(await current_records(route.hostname), _records(step, route)):
+    if not _are_same(await current_records(route.hostname), _records_of_step(step, route)):
         return None
-    return await _spread(step.reference, route) if step.reference else Routed(hostname=route.hostname)
+    if step.reference:
+        # The call was pending, and its reference is the id of the change.
+        return await _routed_once_propagated(step.reference, route)
+    return Routed(hostname=route.hostname)
 
 
-async def _spread(change_id: str, route: RouteHostName) -> Routed | Pending:
+async def _routed_once_propagated(change_id: str, route: RouteHostName) -> Routed | Pending:
+    """Return the result if a change has reached all name servers, and otherwise ``Pending``."""
     try:
         described = await call("route53", "get_change", Changed, Id=change_id)
     except ToolRefused as refused:
+        # A refusal would tell the saga that there is nothing to undo.
         raise ToolUnavailable(f"the change was made, but its status can't be read: {refused}") from None
     if described.change_info.status == "INSYNC":
         return Routed(hostname=route.hostname)
-    return Pending(reference=change_id, deadline=SETTLES_WITHIN, message=f"{route.hostname} to reach all name servers")
+    return Pending(
+        reference=change_id, deadline=PENDING_DEADLINE, message=f"{route.hostname} to reach all name servers"
+    )
 
 
 async def restore(step: StepContext, route: RouteHostName, result: Routed | None) -> Undone:
     """Put the previous records back, unless the host name was changed since.
 
     Raises:
-        ToolRefused: It was changed since, and is left as it is.
+        ToolRefused: The host name was changed since, and is left as it is.
     """
     zone = await _zone_of(route.hostname)
-    current = await _current(zone, route.hostname)
-    if _same(current, _records(step, route)):
+    current = await _read_records(zone, route.hostname)
+    if _are_same(current, _records_of_step(step, route)):
         try:
             await _change(step, zone, current, route.replaces)
         except Refused as refused:
+            # The records may have changed since they were read. The next attempt reads them again.
             raise ToolUnavailable(f"the record of {route.hostname} could not be restored yet: {refused}") from None
         return Undone(effective=True, detail="previous record restored" if route.replaces else "record deleted")
-    ours = any(_owner(record) == step.step_key for record in current)
-    if ours or (result is not None and current != route.replaces):
+
+    # The current records are not the step's. Either the step is not in effect, or its records were edited.
+    still_has_marker = any(_step_key_in(record) == step.step_key for record in current)
+    was_routed = result is not None
+    was_overwritten = was_routed and current != route.replaces
+    if still_has_marker or was_overwritten:
         raise ToolRefused(f"the record of {route.hostname} was changed since, and is left as it is")
-    # Restored by an earlier attempt, or never changed.
-    return Undone(effective=result is not None)
+    # An earlier attempt of this undo has restored the records, or the step has never changed them.
+    return Undone(effective=was_routed)
 
 
 async def list_routes() -> list[ListedEffect]:
     """The host names that steps changed."""
     listed: list[ListedEffect] = []
-    for zone in (await call_all("route53", "list_hosted_zones", Zones)).hosted_zones:
+    zones = await call_all("route53", "list_hosted_zones", Zones)
+    for zone in zones.hosted_zones:
         record_sets = await call_all("route53", "list_resource_record_sets", RecordSets, HostedZoneId=zone.id)
         for record in record_sets.resource_record_sets:
-            name, owner = str(record["Name"]), _owner(record)
-            if name.startswith(_OWNER) and owner:
-                hostname = name.removeprefix(_OWNER).removesuffix(".")
-                listed.append(ListedEffect(key=owner, kind="route", id=hostname))
+            name = str(record["Name"])
+            step_key = _step_key_in(record)
+            if name.startswith(_MARKER_PREFIX) and step_key:
+                hostname = name.removeprefix(_MARKER_PREFIX).removesuffix(".")
+                listed.append(ListedEffect(key=step_key, kind="route", id=hostname))
     return listed
 
 
@@ -161,10 +187,15 @@ def _changes(action: Literal["CREATE", "DELETE"], records: Iterable[JsonObject])
     return [{"Action": action, "ResourceRecordSet": record} for record in records]
 
 
-async def _current(zone_id: str, hostname: str) -> Records:
+def _names_and_types(hostname: str) -> list[tuple[str, str]]:
+    """The name and the type of the records that make up a route: the address, and the marker."""
+    return [(f"{hostname}.", "A"), (f"{_MARKER_PREFIX}{hostname}.", "TXT")]
+
+
+async def _read_records(zone_id: str, hostname: str) -> Records:
     """Return a host name's A records, followed by the TXT record that names the step which created them."""
     records: list[JsonObject] = []
-    for name, kind in ((f"{hostname}.", "A"), (f"{_OWNER}{hostname}.", "TXT")):
+    for name, kind in _names_and_types(hostname):
         listed = await call(
             "route53",
             "list_resource_record_sets",
@@ -173,28 +204,31 @@ async def _current(zone_id: str, hostname: str) -> Records:
             StartRecordName=name,
             StartRecordType=kind,
         )
+        # Route 53 starts the list at that name and type, and continues with the other records of the zone.
         matching = [
-            record for record in listed.resource_record_sets if (record["Name"], record["Type"]) == (name, kind)
+            record for record in listed.resource_record_sets if record["Name"] == name and record["Type"] == kind
         ]
+        # ``_are_same`` compares in order, and this is the order of ``_records_of_step``.
         records += sorted(matching, key=lambda record: str(record.get("SetIdentifier")))
     return tuple(records)
 
 
 async def _zone_of(hostname: str) -> str:
-    """The most specific hosted zone of a host name."""
+    """Return the id of a host name's most specific hosted zone: ``eu.example.com`` rather than ``example.com``."""
     zones = (await call_all("route53", "list_hosted_zones", Zones)).hosted_zones
     matching = [zone for zone in zones if f".{hostname}.".endswith(f".{zone.name}")]
     if not matching:
         raise ToolRefused(f"the account has no hosted zone for {hostname}")
+
     name = max((zone.name for zone in matching), key=len)
-    zone_id, *others = (zone.id for zone in matching if zone.name == name)
-    if others:
-        # Such as a public and a private one.
-        raise ToolRefused(f"{hostname} is ambiguous: the account has {1 + len(others)} hosted zones named {name}")
-    return zone_id
+    zone_ids = [zone.id for zone in matching if zone.name == name]
+    if len(zone_ids) > 1:
+        # For example, a public and a private zone have the same name.
+        raise ToolRefused(f"{hostname} is ambiguous: the account has {len(zone_ids)} hosted zones named {name}")
+    return zone_ids[0]
 
 
-def _records(step: StepContext, route: RouteHostName) -> Records:
+def _records_of_step(step: StepContext, route: RouteHostName) -> Records:
     """Build a step's records: an alias for each load balancer, equally weighted, and a TXT record with its key."""
     aliases: list[JsonObject] = []
     for target in sorted(route.targets, key=lambda target: target.address):
@@ -204,27 +238,35 @@ def _records(step: StepContext, route: RouteHostName) -> Records:
             "DNSName": f"{target.address.lower().removesuffix('.')}.",
             "EvaluateTargetHealth": False,
         }
-        shared: JsonObject = {"SetIdentifier": target.address, "Weight": 1} if len(route.targets) > 1 else {}
-        aliases.append({"Name": f"{route.hostname}.", "Type": "A", **shared, "AliasTarget": alias})
-    owner: JsonObject = {"Value": f'"{_LABEL}{step.step_key}"'}
+        weighting: JsonObject = {}
+        if len(route.targets) > 1:
+            # Several records of one name and type need an identifier and a weight each.
+            weighting = {"SetIdentifier": target.address, "Weight": 1}
+        aliases.append({"Name": f"{route.hostname}.", "Type": "A", **weighting, "AliasTarget": alias})
+
     marker: JsonObject = {
-        "Name": f"{_OWNER}{route.hostname}.",
+        "Name": f"{_MARKER_PREFIX}{route.hostname}.",
         "Type": "TXT",
         "TTL": 300,
-        "ResourceRecords": [owner],
+        "ResourceRecords": [{"Value": f'"{_LABEL}{step.step_key}"'}],
     }
     return (*aliases, marker)
 
 
-def _same(current: Records, made: Records) -> bool:
+def _are_same(current: Records, made: Records) -> bool:
     """Whether the current records are the ones that a step made; AWS may return more fields."""
-    pairs = zip(current, made, strict=False)
-    return len(current) == len(made) and all(record.items() <= pair.items() for pair, record in pairs)
+    if len(current) != len(made):
+        return False
+    return all(ours.items() <= found.items() for found, ours in zip(current, made, strict=True))
 
 
-def _owner(record: JsonObject) -> str:
-    """The step's key in a TXT record."""
+def _step_key_in(record: JsonObject) -> str:
+    """Return the step's key in the text of a marker; empty for any other record."""
     values = record.get("ResourceRecords")
-    first = values[0] if isinstance(values, list) and values else None
-    text = str(first.get("Value", "")).strip('"') if isinstance(first, dict) else ""
+    if not isinstance(values, list) or not values:
+        return ""
+    first = values[0]
+    if not isinstance(first, dict):
+        return ""
+    text = str(first.get("Value", "")).strip('"')
     return text.removeprefix(_LABEL) if text.startswith(_LABEL) else ""

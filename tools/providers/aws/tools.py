@@ -12,7 +12,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.providers.aws import instances, load_balancers, routes
-from countermand.tools.providers.aws.connection import SETTLES_WITHIN
+from countermand.tools.providers.aws.connection import PENDING_DEADLINE
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
 from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostName
@@ -45,7 +45,7 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     undo=terminate_instances,
     probe=instances.find_launch,
     guarantees=Guarantees(idempotent=True),
-    # Its price depends on the account: bound it by a limit on the number of calls.
+    # The price depends on the account, so bound the spending by a limit on the number of calls.
     cost="free",
     execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
     trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
@@ -132,7 +132,9 @@ class Active(Frozen):
 async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active | Pending:
     """Wait until a load balancer is active."""
     if not await load_balancers.is_active(args.load_balancer_arn):
-        return Pending(reference=args.load_balancer_arn, deadline=SETTLES_WITHIN, message="the load balancer to start")
+        return Pending(
+            reference=args.load_balancer_arn, deadline=PENDING_DEADLINE, message="the load balancer to start"
+        )
     return Active(load_balancer_arn=args.load_balancer_arn)
 
 

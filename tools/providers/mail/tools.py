@@ -1,4 +1,9 @@
-"""The mail pack's tool, and the function by which it sends a message over SMTP."""
+"""The mail pack's tool, and the function by which it sends a message over SMTP, at most once.
+
+Until the message is handed over, a failure means that nothing was sent. After that, only the server's response says
+whether the message was accepted. If the response is lost, the outcome is unknown, and SMTP has no way to ask. Such a
+message is never sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
@@ -28,19 +33,12 @@ _TIMEOUT = 10.0
 SEND_TIMEOUT = timedelta(seconds=15)
 
 
-# Sending mail over SMTP, at most once.
-#
-# Until the message is handed over, a failure means that nothing was sent. Once it is, only the server's response says
-# whether it was accepted: if that is lost, the outcome is unknown, and SMTP has no way to ask. Such a message is never
-# sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
-
-
 class MailAccount(BaseSettings):
     """The server and the sender: ``SMTP_HOST``, ``SMTP_PASSWORD`` and so on, in the worker's environment only.
 
     Attributes:
         host: The server's name.
-        port: Its port.
+        port: The server's port.
         tls: STARTTLS, TLS from the start, or none.
         username: The user, if the server requires one.
         password: The user's password.
@@ -85,20 +83,18 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     """Send a plain-text message.
 
     Raises:
-        ToolRefused: It was certainly not sent.
-        ToolUnavailable: It may have been sent.
+        ToolRefused: The message was certainly not sent.
+        ToolUnavailable: The message may have been sent.
     """
     if call.attempt > 1:
         raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")
-    account = await _account.get()()
+
+    get_account = _account.get()
+    account = await get_account()
     if not account.host or account.sender is None:
         raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")
-    message = EmailMessage()
-    message["From"], message["To"], message["Subject"] = account.sender, to, subject
-    message["Date"] = formatdate(localtime=False)
-    message["Message-ID"] = f"<{sha256(call.step_key.encode()).hexdigest()[:32]}@{account.sender.partition('@')[2]}>"
-    message[STEP_HEADER] = call.step_key
-    message.set_content(body)
+    message = _compose(call, sender=account.sender, to=to, subject=subject, body=body)
+
     server = SMTP(
         hostname=account.host,
         port=account.port,
@@ -109,24 +105,50 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
         timeout=_TIMEOUT,
     )
     try:
-        try:
-            await server.connect()
-            await server.mail(account.sender)
-            await server.rcpt(to)
-        except SMTPAuthenticationError:
-            # Some servers repeat what they received.
-            raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
-        except (SMTPException, OSError) as error:
-            raise ToolRefused(f"not sent: {error}") from None
-        try:
-            await server.data(message.as_bytes())
-        except SMTPDataError as error:
-            raise ToolRefused(f"not sent: {error}") from None
-        except (SMTPException, OSError) as error:
-            raise ToolUnavailable(f"it may have been sent: {error}") from None
+        await _open_envelope(server, sender=account.sender, to=to)
+        await _hand_over(server, message)
     finally:
         server.close()
     return SentMail(message_id=message["Message-ID"], to=to)
+
+
+def _compose(call: StepContext, *, sender: str, to: str, subject: str, body: str) -> EmailMessage:
+    """Build a message whose id and headers name its step, so that a person can trace it in the server's log."""
+    digest = sha256(call.step_key.encode()).hexdigest()[:32]
+    domain = sender.partition("@")[2]
+
+    message = EmailMessage()
+    message["From"] = sender
+    message["To"] = to
+    message["Subject"] = subject
+    message["Date"] = formatdate(localtime=False)
+    message["Message-ID"] = f"<{digest}@{domain}>"
+    message[STEP_HEADER] = call.step_key
+    message.set_content(body)
+    return message
+
+
+async def _open_envelope(server: SMTP, *, sender: str, to: str) -> None:
+    """Connect, and name the sender and the recipient. Nothing has been sent yet, so every failure is a refusal."""
+    try:
+        await server.connect()
+        await server.mail(sender)
+        await server.rcpt(to)
+    except SMTPAuthenticationError:
+        # The error is not quoted, because some servers repeat the credentials in it.
+        raise ToolRefused("not sent: the server rejected SMTP_USERNAME or SMTP_PASSWORD") from None
+    except (SMTPException, OSError) as error:
+        raise ToolRefused(f"not sent: {error}") from None
+
+
+async def _hand_over(server: SMTP, message: EmailMessage) -> None:
+    """Transmit the message. Only the server's explicit rejection proves that the message was not sent."""
+    try:
+        await server.data(message.as_bytes())
+    except SMTPDataError as error:
+        raise ToolRefused(f"not sent: {error}") from None
+    except (SMTPException, OSError) as error:
+        raise ToolUnavailable(f"it may have been sent: {error}") from None
 
 
 class SendMail(Frozen):

@@ -12,7 +12,7 @@ Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -30,6 +30,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.toolset import bound
+from countermand.saga.model.types import StepContext
 
 ResponseT = TypeVar("ResponseT")
 
@@ -46,18 +47,19 @@ _FACTORS = {
     # Two decimals by ISO 4217, none at Stripe.
     "mga": Fraction(1, 100),
 }
+"""Converts the minor units of ISO 4217 to Stripe's, where they differ. Source: https://docs.stripe.com/currencies."""
+
 _THREE_DECIMALS = frozenset({"bhd", "jod", "kwd", "omr", "tnd"})
+"""The currencies with three decimals, of which Stripe requires the last to be 0."""
 
-Send = Callable[[str], Awaitable[ResponseT]]
-"""Sends a request with the given idempotency key."""
+KEY_FIELD = "countermand_key"
+"""The metadata field with the key of the step that made a hold, or of the undo that made a refund."""
 
-TOMBSTONE = "countermand_tombstone"
-"""The metadata field that marks a payment intent which was created only to use up an idempotency key."""
+CAPTURE_KEY_FIELD = "countermand_capture_key"
+"""The metadata field with the key of the step that captured a payment."""
 
-_KEYS = 5
-
-KEY, CAPTURE_KEY, TOOL = "countermand_key", "countermand_capture_key", "countermand_tool"
-"""The metadata fields with the keys of the steps that made a hold, a refund or a capture, and with the hold's tool."""
+TOOL_FIELD = "countermand_tool"
+"""The metadata field with the name of the tool that made a hold."""
 
 
 class StripeAccount(BaseSettings):
@@ -67,7 +69,7 @@ class StripeAccount(BaseSettings):
         api_key: A secret or restricted key.
         api_base: The URL of Stripe's API.
         return_url: Where the customer lands after 3-D Secure. Without it, a card that requires this is declined.
-        challenge_minutes: How long the customer has for it.
+        challenge_minutes: How long the customer has for 3-D Secure.
         webhook_secret: For ``countermand web``, which then needs a key that can read refunds.
     """
 
@@ -109,7 +111,8 @@ def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[
 
 def current_account() -> StripeAccount:
     """The account that requests are made for."""
-    return _account.get()()
+    get_account = _account.get()
+    return get_account()
 
 
 def client() -> stripe.StripeClient:
@@ -130,13 +133,13 @@ def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> st
     return stripe.StripeClient(
         api_key,
         base_addresses={"api": api_base},
-        # Temporal retries, after asking whether an earlier attempt landed.
+        # The SDK must not retry. Temporal does, after asking whether an earlier attempt landed.
         max_network_retries=0,
         http_client=stripe.HTTPXClient(timeout=RESPONSE_TIMEOUT.total_seconds()),
     )
 
 
-async def answered(response: Awaitable[ResponseT]) -> ResponseT:
+async def with_tool_errors(response: Awaitable[ResponseT]) -> ResponseT:
     """Await a Stripe request, and convert its errors to ``ToolRefused`` or ``ToolUnavailable``."""
     try:
         return await response
@@ -144,7 +147,8 @@ async def answered(response: Awaitable[ResponseT]) -> ResponseT:
         # Stripe's message contains a part of the key.
         raise ToolRefused("Stripe rejected the API key: check STRIPE_API_KEY") from None
     except stripe.RateLimitError as error:
-        delay = parse_retry_after(str((error.headers or {}).get("retry-after", "")))
+        headers = error.headers or {}
+        delay = parse_retry_after(str(headers.get("retry-after", "")))
         raise ToolUnavailable(_text(error), retry_after=delay) from None
     except stripe.IdempotencyError as error:
         raise _key_error(error) from None
@@ -155,27 +159,29 @@ async def answered(response: Awaitable[ResponseT]) -> ResponseT:
 
 
 def _key_error(error: stripe.StripeError) -> ToolUnavailable:
+    """Tell a key whose first request is still running (409) from a key that was used with other parameters."""
     if error.http_status == HTTPStatus.CONFLICT:
         return ToolUnavailable(_text(error), retry_after=IN_USE_DELAY)
     return KeyReused(_text(error))
 
 
 def _server_error(error: stripe.StripeError) -> ToolUnavailable:
+    """Convert an error after which the request may have had an effect."""
     if error.http_status == HTTPStatus.CONFLICT:
         return _key_error(error)
-    replayed = (error.headers or {}).get("idempotent-replayed") == "true"
-    return StoredFailure(_text(error)) if replayed else ToolUnavailable(_text(error))
+    headers = error.headers or {}
+    if headers.get("idempotent-replayed") == "true":
+        return StoredFailure(_text(error))
+    return ToolUnavailable(_text(error))
 
 
 def _text(error: stripe.StripeError) -> str:
-    """Stripe's message for people, with the request's id for its support."""
-    message = (error.user_message or type(error).__name__).split("\n")[0].removesuffix(".")
-    return f"Stripe: {message}" + (f" (request {error.request_id})" if error.request_id else "")
-
-
-# Amounts in Stripe's minor units, which differ from ISO 4217 for some currencies.
-#
-# Source: https://docs.stripe.com/currencies#minor-units.
+    """The first line of Stripe's message for people, with the request's id, which Stripe's support asks for."""
+    message = error.user_message or type(error).__name__
+    first_line = message.split("\n")[0].removesuffix(".")
+    if error.request_id:
+        return f"Stripe: {first_line} (request {error.request_id})"
+    return f"Stripe: {first_line}"
 
 
 def to_stripe(money: Money) -> int:
@@ -185,7 +191,9 @@ def to_stripe(money: Money) -> int:
         ToolRefused: Stripe can't charge this exact amount.
     """
     amount = money.amount * _FACTORS.get(money.currency, Fraction(1))
-    if amount.denominator != 1 or (money.currency in _THREE_DECIMALS and amount % 10):
+    is_fractional = amount.denominator != 1
+    uses_third_decimal = money.currency in _THREE_DECIMALS and amount % 10 != 0
+    if is_fractional or uses_third_decimal:
         raise ToolRefused(f"Stripe can't charge exactly {money}: round the amount")
     return int(amount)
 
@@ -195,85 +203,13 @@ def from_stripe(amount: int, currency: str) -> Money:
     return Money(amount=int(amount / _FACTORS.get(currency, Fraction(1))), currency=currency)
 
 
-# Stripe's idempotency keys: one effect per step, however often and however late a call is repeated.
-#
-# Stripe stores the first response of a key for at least 24 hours, a 500 included, and then forgets the key. So a call
-# that may have been made before is looked up first, and a step whose key is stuck with a 500 continues with the next
-# key. Source: https://docs.stripe.com/api/idempotent_requests.
-
-
-def _keys(key: str) -> Iterator[str]:
-    """The keys of a step, in the order in which they are used."""
-    yield key
-    for number in range(2, _KEYS + 1):
-        yield f"{key}:{number}"
-
-
-async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitable[ResponseT | None]]) -> ResponseT:
-    """Send a request that has at most one effect.
-
-    Args:
-        key: The step's key.
-        send: Sends the request.
-        find: Looks for its effect; called when a key is stuck with a server error.
-    """
-    for candidate in _keys(key):
-        try:
-            return await send(candidate)
-        except StoredFailure:
-            if (effect := await find()) is not None:
-                return effect
-    raise ToolUnavailable(f"Stripe failed {_KEYS} times for {key}")
-
-
-async def close(key: str, amount: int, currency: str, send: Send[object]) -> None:
-    """Make sure that no request with a step's key can have an effect from now on.
-
-    A key that was never used is used up, by a payment intent without a payment method: Stripe then refuses the step's
-    own request, which has other parameters. For a used key, the step's own request is repeated: it returns the stored
-    response and has no effect, and it fails while the first request is still running.
-
-    Raises:
-        ToolUnavailable: A request is still running.
-    """
-    for candidate in _keys(key):
-        try:
-            await _occupy(candidate, amount, currency)
-        except KeyReused:
-            try:
-                await send(candidate)
-            except StoredFailure:
-                continue
-            except ToolRefused:
-                pass
-        return
-
-
-async def _occupy(key: str, amount: int, currency: str) -> None:
-    intents = client().v1.payment_intents
-    intent = await answered(
-        intents.create_async(
-            {
-                "amount": amount,
-                "currency": currency,
-                "allowed_payment_method_types": ["card"],
-                "metadata": {TOMBSTONE: key},
-            },
-            {"idempotency_key": key},
-        )
-    )
-    try:
-        await answered(
-            intents.cancel_async(intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": f"{key}:closed"})
-        )
-    except ToolRefused:
-        # An earlier attempt canceled it more than 24 hours ago.
-        return
-
-
-# What steps write into Stripe's objects.
-
-
 def metadata_of(made: PaymentIntent | Refund, field: str) -> str | None:
-    """A field of an object's metadata."""
-    return made.metadata[field] if made.metadata and field in made.metadata else None
+    """Return a field of an object's metadata, or None if the object lacks that field."""
+    if made.metadata and field in made.metadata:
+        return made.metadata[field]
+    return None
+
+
+def is_key_of_saga(key: str | None, call: StepContext) -> bool:
+    """Whether a key from an object's metadata belongs to any step of the call's saga."""
+    return key is not None and key.startswith(f"{call.saga_id}:{call.execution}:")

@@ -1,15 +1,22 @@
 """Card payments: a hold, its capture, and their undo. The tools of a pack pass their own arguments to these functions.
 
 Every payment intent and refund carries the key of its step in its metadata, by which it is found without an id.
+
+A payment intent passes through these statuses, and its undo depends on how far it has come::
+
+    requires_action      the customer has to answer the bank's challenge     cancel it
+    requires_capture     the amount is held                                  cancel it
+    processing           the capture is under way                            wait
+    succeeded            the amount is captured                              refund it
 """
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
 from datetime import timedelta
 
 from stripe import Charge as StripeCharge
-from stripe import PaymentIntent, Refund
+from stripe import PaymentIntent
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -19,29 +26,35 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.tools.providers.stripe.connection import (
-    CAPTURE_KEY,
-    KEY,
-    TOOL,
+    CAPTURE_KEY_FIELD,
+    KEY_FIELD,
+    TOOL_FIELD,
     Refused,
-    answered,
     client,
-    close,
     current_account,
     from_stripe,
+    is_key_of_saga,
     metadata_of,
-    send_once,
     to_stripe,
+    with_tool_errors,
 )
+from countermand.tools.providers.stripe.idempotency import fence, send_once
+from countermand.tools.providers.stripe.refunds import failure_of, refund_once
 
-_ABANDONED, _WRONG_STATE = "abandoned", "payment_intent_unexpected_state"
-_HELD, _CAPTURED = ("requires_capture", "succeeded"), ("processing", "succeeded")
+_ABANDONED = "abandoned"
+"""The reason with which an undo cancels a hold. It tells our cancellations from Stripe's own."""
+
+_WRONG_STATE = "payment_intent_unexpected_state"
+"""Stripe's error code for a request that the payment's status does not allow."""
+
+_HOLD_DONE = ("requires_capture", "succeeded")
+_CAPTURE_DONE = ("succeeded",)
+_CAPTURE_ACCEPTED = ("processing", "succeeded")
 
 _PROCESSED_WITHIN = timedelta(days=3)
 
 _SEARCHABLE_AFTER = timedelta(hours=1)
 """The search index can lag behind by this time; newer payments are listed. Source: https://docs.stripe.com/search."""
-
-_SETTLES_WITHIN = timedelta(days=30)
 
 _REFUNDS_FAIL_WITHIN = timedelta(days=67)
 """30 days to settle, 30 for a bank to return the money, and a week until the next comparison."""
@@ -82,85 +95,127 @@ class CardPayment(Frozen):
 
 async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
     """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
-    intent = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
-    return _accepted(_outcome(await _still_in_effect(intent), *_HELD))
+    intent = await send_once(call.key, lambda key: _send_hold(call, charge, key), lambda: _find_hold(call))
+    intent = await _still_in_effect(intent)
+    return _refuse_if_failed(_outcome(intent, done=_HOLD_DONE))
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
     """Probe a step's hold. Return None if it is missing, refunded, or captured by a step of the same saga."""
-    intent = await _find(call)
-    if intent is None or (metadata_of(intent, CAPTURE_KEY) or "").startswith(f"{call.saga_id}:{call.execution}:"):
+    intent = await _find_hold(call)
+    if intent is None:
         return None
-    return None if intent.status == "succeeded" and _is_refunded(await _read(intent.id)) else _outcome(intent, *_HELD)
+    if is_key_of_saga(metadata_of(intent, CAPTURE_KEY_FIELD), call):
+        # The hold no longer exists, and the money is now the effect of the capturing step.
+        return None
+    if intent.status == "succeeded":
+        # A refund does not change the intent's status. It shows only in the charge, which ``_read`` includes.
+        with_charge = await _read(intent.id)
+        if _is_refunded(with_charge):
+            return None
+    return _outcome(intent, done=_HOLD_DONE)
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
     """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
-    if charge is not None and not (call.reference or call.undo_reference):
+    if charge is not None and not _has_reached_stripe(call):
+        # The step's request may still be on its way, and would place a hold after this undo.
         amount = to_stripe(charge.amount)
-        await close(call.step_key, amount, charge.amount.currency, lambda key: _authorize(call, charge, key))
-    intent = await (_read(result.payment_id) if result else _find(call))
+        await fence(call.step_key, amount, charge.amount.currency, lambda key: _send_hold(call, charge, key))
+
+    intent = await _read(result.payment_id) if result else await _find_hold(call)
     if intent is None:
         return Undone(effective=False)
-    if intent.status in _CAPTURED:
+    if intent.status in _CAPTURE_ACCEPTED:
         return await _pay_back(call, intent)
     if intent.status == "canceled":
-        # By an earlier attempt, or by Stripe when the hold expired.
+        # An earlier attempt of this undo has canceled the hold, or Stripe has when the hold expired.
         return Undone(effective=intent.cancellation_reason == _ABANDONED)
-    # Use a separate key during a challenge: if the challenge ends first, Stripe replays this cancel's refusal.
-    key = f"{call.key}:challenge" if intent.status == "requires_action" else call.key
+    return await _cancel_hold(call, intent)
+
+
+async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> Undone:
+    """Cancel a payment that is not captured. That counts as effective only if an amount was actually held."""
+    key = call.key
+    if intent.status == "requires_action":
+        # If the challenge ends first, Stripe refuses this request, and would replay that refusal for the same key. So
+        # the undo's own key is kept for the next attempt.
+        key = f"{call.key}:challenge"
+
     try:
-        await send_once(key, lambda key: _cancel(intent.id, key), lambda: _canceled(intent.id))
+        await send_once(key, lambda key: _send_cancel(intent.id, key), lambda: _read_if_canceled(intent.id))
     except Refused as refused:
         if refused.code != _WRONG_STATE:
             raise
+        # The next attempt reads the payment's new status.
         raise ToolUnavailable(f"payment {intent.id} changed while it was being canceled") from None
-    held = intent.status == "requires_capture"
-    return Undone(effective=held, detail="hold released" if held else "")
+
+    if intent.status == "requires_capture":
+        return Undone(effective=True, detail="hold released")
+    return Undone(effective=False, detail="")
 
 
 async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment | Pending:
     """Capture a hold, or a part of it; the rest is released."""
     try:
         intent = await send_once(
-            call.key, lambda key: _capture(call, payment_id, amount, key), lambda: _captured(call, payment_id)
+            call.key,
+            send=lambda key: _send_capture(call, payment_id, amount, key),
+            find=lambda: _read_if_captured(call, payment_id),
         )
     except Refused as refused:
-        if refused.code == _WRONG_STATE and (await _read(payment_id)).cancellation_reason in {"automatic", "expired"}:
+        # Stripe's own refusal does not say that the hold has expired, or what the model can do about it.
+        if refused.code == _WRONG_STATE and _has_expired(await _read(payment_id)):
             raise ToolRefused(f"the authorization of {payment_id} has expired: hold the amount again") from None
         raise
-    return _accepted(_outcome(await _still_in_effect(intent), "succeeded"))
+    intent = await _still_in_effect(intent)
+    return _refuse_if_failed(_outcome(intent, done=_CAPTURE_DONE))
 
 
 async def find_capture(call: StepContext, payment_id: str) -> CardPayment | Pending | Failed | None:
     """Probe a step's capture. Return None if it is missing or fully refunded."""
-    intent = await (_read(payment_id) if call.reference else _captured(call, payment_id))
+    if call.reference:
+        # The capture was pending, so Stripe has accepted it. Any status says how the capture has ended.
+        intent = await _read(payment_id)
+    else:
+        intent = await _read_if_captured(call, payment_id)
+
     if intent is None or _is_refunded(intent):
         return None
-    return (
-        Failed(reason="Stripe: the capture failed")
-        if intent.status == "requires_capture"
-        else _outcome(intent, "succeeded")
-    )
+    if intent.status == "requires_capture":
+        # The payment has gone back from "processing" to being held.
+        return Failed(reason="Stripe: the capture failed")
+    return _outcome(intent, done=_CAPTURE_DONE)
 
 
 async def refund(
     call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None
 ) -> Undone | Pending:
     """Refund what a step captured."""
-    if result is None and not (call.reference or call.undo_reference):
+    if result is None and not _has_reached_stripe(call):
+        # The step's request may still be on its way, and would capture the payment after this undo.
         held = await _read(payment_id)
-        await close(call.step_key, held.amount, held.currency, lambda key: _capture(call, payment_id, amount, key))
-    intent = await _captured(call, payment_id)
-    return await _pay_back(call, intent) if intent else Undone(effective=False)
+        await fence(call.step_key, held.amount, held.currency, lambda key: _send_capture(call, payment_id, amount, key))
+
+    intent = await _read_if_captured(call, payment_id)
+    if intent is None:
+        return Undone(effective=False)
+    return await _pay_back(call, intent)
+
+
+def _has_reached_stripe(call: StepContext) -> bool:
+    """Whether the step or its undo has been pending, which proves that Stripe has received the step's request."""
+    return bool(call.reference or call.undo_reference)
 
 
 async def _pay_back(call: StepContext, intent: PaymentIntent) -> Undone | Pending:
     """Refund a payment, or return ``Pending`` while it is processing and can be neither canceled nor refunded."""
-    return _processing(intent) if intent.status == "processing" else await refund_once(call, intent.id)
+    if intent.status == "processing":
+        return _processing(intent)
+    return await refund_once(call, intent.id)
 
 
-async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
+async def _send_hold(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
     params: PaymentIntentCreateParams = {
         "amount": to_stripe(charge.amount),
         "currency": charge.amount.currency,
@@ -169,77 +224,101 @@ async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentInte
         "payment_method": charge.payment_method,
         "allowed_payment_method_types": ["card"],
         "description": charge.description,
-        "metadata": {KEY: call.step_key, TOOL: charge.tool},
+        "metadata": {KEY_FIELD: call.step_key, TOOL_FIELD: charge.tool},
     }
     if return_url := current_account().return_url:
         params["return_url"] = return_url
     else:
+        # Without a page to return to, the customer could not finish a challenge, so Stripe must decline instead.
         params["error_on_requires_action"] = True
     if charge.customer is not None:
         params["customer"] = charge.customer
-    return await answered(client().v1.payment_intents.create_async(params, {"idempotency_key": key}))
+    return await with_tool_errors(client().v1.payment_intents.create_async(params, {"idempotency_key": key}))
 
 
-async def _capture(call: StepContext, payment_id: str, amount: Money | None, key: str) -> PaymentIntent:
-    params: PaymentIntentCaptureParams = {"metadata": {CAPTURE_KEY: call.step_key}}
+async def _send_capture(call: StepContext, payment_id: str, amount: Money | None, key: str) -> PaymentIntent:
+    params: PaymentIntentCaptureParams = {"metadata": {CAPTURE_KEY_FIELD: call.step_key}}
     if amount is not None:
         # Stripe takes a bare number, in the currency of the hold.
-        if (currency := (await _read(payment_id)).currency) != amount.currency:
-            raise ToolRefused(f"{payment_id} holds {currency.upper()}, so {amount} can't be captured from it")
+        held = await _read(payment_id)
+        if held.currency != amount.currency:
+            raise ToolRefused(f"{payment_id} holds {held.currency.upper()}, so {amount} can't be captured from it")
         params["amount_to_capture"] = to_stripe(amount)
-    return await answered(client().v1.payment_intents.capture_async(payment_id, params, {"idempotency_key": key}))
+    return await with_tool_errors(
+        client().v1.payment_intents.capture_async(payment_id, params, {"idempotency_key": key})
+    )
 
 
-async def _cancel(payment_id: str, key: str) -> PaymentIntent:
-    return await answered(
+async def _send_cancel(payment_id: str, key: str) -> PaymentIntent:
+    return await with_tool_errors(
         client().v1.payment_intents.cancel_async(
             payment_id, {"cancellation_reason": _ABANDONED}, {"idempotency_key": key}
         )
     )
 
 
-async def _canceled(payment_id: str) -> PaymentIntent | None:
+async def _read_if_canceled(payment_id: str) -> PaymentIntent | None:
     intent = await _read(payment_id)
     return intent if intent.status == "canceled" else None
 
 
-async def _captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
+async def _read_if_captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
+    """Return the payment if this very step has captured it. Another step's capture is not this step's effect."""
     intent = await _read(payment_id)
-    return intent if intent.status in _CAPTURED and metadata_of(intent, CAPTURE_KEY) == call.step_key else None
+    if intent.status in _CAPTURE_ACCEPTED and metadata_of(intent, CAPTURE_KEY_FIELD) == call.step_key:
+        return intent
+    return None
 
 
 async def _read(payment_id: str) -> PaymentIntent:
-    return await answered(client().v1.payment_intents.retrieve_async(payment_id, {"expand": ["latest_charge"]}))
+    """Read a payment together with its charge, which shows what was refunded."""
+    return await with_tool_errors(client().v1.payment_intents.retrieve_async(payment_id, {"expand": ["latest_charge"]}))
 
 
-async def _find(call: StepContext) -> PaymentIntent | None:
-    """The payment intent of a step: a recent one by listing, an older one by the search, which lags behind."""
+async def _find_hold(call: StepContext) -> PaymentIntent | None:
+    """Find the payment intent that a step has created, without the step's result."""
     if call.reference:
-        return await _read(call.reference.partition("/")[0])
-    intents, key = client().v1.payment_intents, call.step_key
-    since = int(time.time() - _SEARCHABLE_AFTER.total_seconds())
-    recent = await answered(intents.list_async({"created": {"gte": since}, "limit": 100}))
+        # The call was pending. Its reference is the payment's id, with a suffix from ``_processing`` or without.
+        payment_id = call.reference.partition("/")[0]
+        return await _read(payment_id)
+
+    # The search lags behind, so recent payments are listed instead.
+    intents = client().v1.payment_intents
+    recent = await with_tool_errors(intents.list_async({"created": {"gte": _ago(_SEARCHABLE_AFTER)}, "limit": 100}))
     async for intent in recent.auto_paging_iter():
-        if metadata_of(intent, KEY) == key:
+        if metadata_of(intent, KEY_FIELD) == call.step_key:
             return intent
-    quoted = key.replace("\\", "\\\\").replace("'", "\\'")
-    matches = await answered(intents.search_async({"query": f"metadata['{KEY}']:'{quoted}'", "limit": 1}))
+
+    escaped = call.step_key.replace("\\", "\\\\").replace("'", "\\'")
+    query = f"metadata['{KEY_FIELD}']:'{escaped}'"
+    matches = await with_tool_errors(intents.search_async({"query": query, "limit": 1}))
     return matches.data[0] if matches.data else None
+
+
+def _ago(duration: timedelta) -> int:
+    """The Unix time at which a duration that ends now began."""
+    return int(time.time() - duration.total_seconds())
 
 
 async def _still_in_effect(intent: PaymentIntent) -> PaymentIntent:
     """Return the payment, read again if Stripe replayed a stored response: the step may have been undone since.
 
     Raises:
-        ToolRefused: It was undone.
+        ToolRefused: The step was undone.
     """
     response = intent.last_response
     if response is None or response.headers.get("idempotent-replayed") != "true":
         return intent
-    now = await _read(intent.id)
-    if now.status == "canceled" or _is_refunded(now):
+
+    current = await _read(intent.id)
+    if current.status == "canceled" or _is_refunded(current):
         raise ToolRefused(f"payment {intent.id} was undone")
-    return now
+    return current
+
+
+def _has_expired(intent: PaymentIntent) -> bool:
+    """Whether Stripe itself has canceled a hold, because the hold was not captured in time."""
+    return intent.cancellation_reason in {"automatic", "expired"}
 
 
 def _is_refunded(intent: PaymentIntent) -> bool:
@@ -248,29 +327,43 @@ def _is_refunded(intent: PaymentIntent) -> bool:
     return charge is not None and not isinstance(charge, str) and charge.refunded
 
 
-def _outcome(intent: PaymentIntent, *done: str) -> CardPayment | Pending | Failed:
-    """What a payment's status means for a step. Source: https://docs.stripe.com/payments/paymentintents/lifecycle."""
+def _outcome(intent: PaymentIntent, *, done: Collection[str]) -> CardPayment | Pending | Failed:
+    """Translate a payment's status to the outcome of a step that has succeeded in any of the statuses ``done``.
+
+    Source: https://docs.stripe.com/payments/paymentintents/lifecycle.
+    """
     if intent.status in done:
         return _payment(intent)
     if intent.status == "requires_action":
-        redirect = getattr(intent.next_action, "redirect_to_url", None)
-        within = timedelta(minutes=current_account().challenge_minutes)
-        message = f"the confirmation of {_payment(intent).total} with the card's bank"
-        return Pending(reference=intent.id, deadline=within, message=message, url=redirect.url if redirect else None)
-    if intent.status not in {"canceled", "requires_payment_method"}:
-        return _processing(intent)
-    error = getattr(intent, "last_payment_error", None)
-    return Failed(reason=f"Stripe: {error.message if error else f'payment {intent.id} was canceled'}")
+        return _challenge(intent)
+    # A declined payment goes back to "requires_payment_method".
+    if intent.status in {"canceled", "requires_payment_method"}:
+        error = getattr(intent, "last_payment_error", None)
+        reason = error.message if error else f"payment {intent.id} was canceled"
+        return Failed(reason=f"Stripe: {reason}")
+    return _processing(intent)
+
+
+def _challenge(intent: PaymentIntent) -> Pending:
+    """The wait for the customer to pass the bank's 3-D Secure challenge, with the URL of the bank's page."""
+    redirect = getattr(intent.next_action, "redirect_to_url", None)
+    return Pending(
+        reference=intent.id,
+        deadline=timedelta(minutes=current_account().challenge_minutes),
+        message=f"the confirmation of {_payment(intent).total} with the card's bank",
+        url=redirect.url if redirect else None,
+    )
 
 
 def _processing(intent: PaymentIntent) -> Pending:
-    # Another reference than the challenge's, so that it gets a deadline of its own.
+    """The wait for Stripe to process a payment."""
+    # The reference differs from that of a challenge, so that this wait gets a deadline of its own.
     return Pending(
         reference=f"{intent.id}/processing", deadline=_PROCESSED_WITHIN, message="Stripe to process the payment"
     )
 
 
-def _accepted(outcome: CardPayment | Pending | Failed) -> CardPayment | Pending:
+def _refuse_if_failed(outcome: CardPayment | Pending | Failed) -> CardPayment | Pending:
     if isinstance(outcome, Failed):
         raise ToolRefused(outcome.reason)
     return outcome
@@ -284,128 +377,76 @@ def _payment(intent: PaymentIntent) -> CardPayment:
     )
 
 
-# Refunds: done only once they have succeeded. Source: https://docs.stripe.com/refunds.
-
-
-async def refund_once(call: StepContext, payment_id: str) -> Undone | Pending:
-    """Refund what is left of a payment, once, also if the first attempt was made more than 24 hours ago.
-
-    Raises:
-        ToolRefused: The refund has failed.
-    """
-    api = client().v1.refunds
-
-    async def listed() -> list[Refund]:
-        page = await answered(api.list_async({"payment_intent": payment_id, "limit": 100}))
-        return [refund async for refund in page.auto_paging_iter()]
-
-    def own(refunds: list[Refund]) -> Refund | None:
-        return next((refund for refund in refunds if metadata_of(refund, KEY) == call.key), None)
-
-    async def find() -> Refund | None:
-        return own(await listed())
-
-    async def send(key: str) -> Refund:
-        return await answered(
-            api.create_async({"payment_intent": payment_id, "metadata": {KEY: call.key}}, {"idempotency_key": key})
-        )
-
-    earlier = await listed()
-    if own(earlier) is None and any(_is_of_another_step(refund, call) for refund in earlier):
-        # Also if it has failed: a person may have paid the customer another way by now.
-        return Undone(effective=False, detail="another step of the saga answers for its refund")
-    try:
-        refund = own(earlier) or await send_once(call.key, send, find)
-    except Refused as refused:
-        if refused.code != "charge_already_refunded":
-            raise
-        unsettled = (
-            _awaited(other) for other in await listed() if other.status != "succeeded" and not failure_of(other)
-        )
-        return next(unsettled, Undone(effective=False, detail="it was already refunded"))
-    if failure := failure_of(refund):
-        raise ToolRefused(failure)
-    return (
-        Undone(effective=True, detail=f"refund {refund.id} succeeded")
-        if refund.status == "succeeded"
-        else _awaited(refund)
-    )
-
-
-def failure_of(refund: Refund) -> str:
-    """Why a refund will never reach the customer; empty if it has, or still may."""
-    if refund.status not in {"failed", "canceled"}:
-        return ""
-    return f"refund {refund.id} failed ({getattr(refund, 'failure_reason', 'canceled')}): pay the customer another way"
-
-
-def _awaited(refund: Refund) -> Pending:
-    return Pending(reference=refund.id, deadline=_SETTLES_WITHIN, message=f"refund {refund.id} ({refund.status})")
-
-
-def _is_of_another_step(refund: Refund, call: StepContext) -> bool:
-    key = metadata_of(refund, KEY) or ""
-    return key.startswith(f"{call.saga_id}:{call.execution}:") and not key.startswith(f"{call.step_key}:")
-
-
 # The effects at Stripe, for ``countermand saga reconcile``.
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:
     """List a tool's holds. One that was captured is listed as ``PASSED_ON`` until it is fully refunded."""
-    return [
-        _effect(intent, KEY, intent.amount, captured=intent.status == "succeeded")
-        async for intent, left in _payments(KEY)
-        if metadata_of(intent, TOOL) == tool and (intent.status == "requires_capture" or left)
-    ]
+    holds: list[ListedEffect] = []
+    async for intent in _payments_to_reconcile():
+        if not metadata_of(intent, KEY_FIELD) or metadata_of(intent, TOOL_FIELD) != tool:
+            continue
+        if intent.status == "requires_capture" or _captured_and_kept(intent):
+            holds.append(_effect(intent, KEY_FIELD, intent.amount, passed_on=intent.status == "succeeded"))
+    return holds
 
 
 async def list_captures() -> list[ListedEffect]:
     """List the payments that steps captured, each with the amount that has not been refunded."""
-    return [_effect(intent, CAPTURE_KEY, left) async for intent, left in _payments(CAPTURE_KEY) if left]
+    captures: list[ListedEffect] = []
+    async for intent in _payments_to_reconcile():
+        if not metadata_of(intent, CAPTURE_KEY_FIELD):
+            continue
+        amount = _captured_and_kept(intent)
+        if amount:
+            captures.append(_effect(intent, CAPTURE_KEY_FIELD, amount))
+    return captures
 
 
-async def _payments(key: str) -> AsyncIterator[tuple[PaymentIntent, int]]:
-    """Yield each payment that has the metadata field ``key``, with its captured amount minus refunds."""
-    async for intent in _recent_or_not_refunded():
-        if metadata_of(intent, key):
-            charge = intent.latest_charge
-            yield intent, charge.amount_captured - charge.amount_refunded if isinstance(charge, StripeCharge) else 0
+def _captured_and_kept(intent: PaymentIntent) -> int:
+    """A payment's captured amount minus its refunds, in Stripe's minor units."""
+    charge = intent.latest_charge
+    if not isinstance(charge, StripeCharge):
+        return 0
+    return charge.amount_captured - charge.amount_refunded
 
 
-async def _recent_or_not_refunded() -> AsyncIterator[PaymentIntent]:
-    """The payments whose sagas still have a history, and older ones whose refund has failed."""
-    not_refunded = await _with_failed_refund()
-    since = int(time.time() - RETENTION_AT_LEAST.total_seconds())
-    listed = await answered(
+async def _payments_to_reconcile() -> AsyncIterator[PaymentIntent]:
+    """Yield, each once, the payments whose sagas still have a history, and older payments whose refund has failed."""
+    not_refunded = await _payments_with_failed_refund()
+
+    recent = await with_tool_errors(
         client().v1.payment_intents.list_async(
-            {"created": {"gte": since}, "limit": 100, "expand": ["data.latest_charge"]}
+            {"created": {"gte": _ago(RETENTION_AT_LEAST)}, "limit": 100, "expand": ["data.latest_charge"]}
         )
     )
-    async for intent in listed.auto_paging_iter():
+    async for intent in recent.auto_paging_iter():
         not_refunded.discard(intent.id)
         yield intent
+
     for payment_id in sorted(not_refunded):
-        yield await answered(client().v1.payment_intents.retrieve_async(payment_id, {"expand": ["latest_charge"]}))
+        yield await _read(payment_id)
 
 
-async def _with_failed_refund() -> set[str]:
-    since = int(time.time() - _REFUNDS_FAIL_WITHIN.total_seconds())
-    listed = await answered(client().v1.refunds.list_async({"created": {"gte": since}, "limit": 100}))
+async def _payments_with_failed_refund() -> set[str]:
+    """The ids of the payments for which an undo has made a refund that has failed."""
+    since = _ago(_REFUNDS_FAIL_WITHIN)
+    listed = await with_tool_errors(client().v1.refunds.list_async({"created": {"gte": since}, "limit": 100}))
     return {
         str(refund.payment_intent)
         async for refund in listed.auto_paging_iter()
-        if metadata_of(refund, KEY) and failure_of(refund)
+        if metadata_of(refund, KEY_FIELD) and failure_of(refund)
     }
 
 
-def _effect(intent: PaymentIntent, key: str, amount: int, *, captured: bool = False) -> ListedEffect:
+def _effect(intent: PaymentIntent, key_field: str, amount: int, *, passed_on: bool = False) -> ListedEffect:
+    """Describe a payment as the effect of the step whose key is in the metadata field ``key_field``."""
     money = from_stripe(amount, intent.currency)
     return ListedEffect(
-        key=intent.metadata[key],
-        kind="hold" if key == KEY else "capture",
+        key=intent.metadata[key_field],
+        kind="hold" if key_field == KEY_FIELD else "capture",
         id=intent.id,
         amount=money.amount,
         currency=money.currency,
-        status=EffectStatus.PASSED_ON if captured else EffectStatus.IN_EFFECT,
+        status=EffectStatus.PASSED_ON if passed_on else EffectStatus.IN_EFFECT,
     )

@@ -17,14 +17,15 @@ from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.connection import (
-    CAPTURE_KEY,
-    KEY,
-    answered,
+    CAPTURE_KEY_FIELD,
+    KEY_FIELD,
     client,
     current_account,
     metadata_of,
+    with_tool_errors,
 )
-from countermand.tools.providers.stripe.payments import CardPayment, Charge, failure_of, list_captures, list_holds
+from countermand.tools.providers.stripe.payments import CardPayment, Charge, list_captures, list_holds
+from countermand.tools.providers.stripe.refunds import failure_of
 
 PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_length=255)]
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
@@ -54,7 +55,8 @@ async def release_card_payment(
     call: StepContext, args: HoldCardPayment, result: CardPayment | None
 ) -> Undone | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    return await payments.release(call, None if result else _charge(args), result)
+    charge = None if result else _charge(args)
+    return await payments.release(call, charge, result)
 
 
 async def _amount(args: HoldCardPayment) -> Money:
@@ -111,7 +113,8 @@ def _charge(args: HoldCardPayment) -> Charge:
 TOOLS = Toolset(hold_card_payment, capture_card_payment)
 
 
-# Stripe's webhooks as hints: events may be lost, doubled or reordered, so no status in them is believed.
+# Stripe's webhooks are only hints. Events may be lost, doubled or reordered, so no status in them is believed: an event
+# only makes a waiting step read the object again.
 
 
 class InvalidWebhook(CountermandError):
@@ -140,25 +143,45 @@ async def completions_in(payload: bytes, signature: str) -> list[Completion]:
         signature: Its header ``Stripe-Signature``.
 
     Raises:
-        InvalidWebhook: It is forged, too old or malformed, or no secret is set.
-        ToolError: Its refund can't be read; answer with an error, so that Stripe sends it again.
+        InvalidWebhook: The event is forged, too old or malformed, or no secret is set.
+        ToolError: The event's refund can't be read; answer with an error, so that Stripe sends it again.
     """
     subject = _verified(payload, signature).data.object
-    keys = [key for field, key in (subject.metadata or {}).items() if field in {KEY, CAPTURE_KEY}]
+    metadata = subject.metadata or {}
+    keys = [key for field, key in metadata.items() if field in {KEY_FIELD, CAPTURE_KEY_FIELD}]
+    if not keys:
+        return []
+
+    # Anyone with access to the account can edit metadata, so a key may not be valid for a ``Completion``.
     with suppress(ValidationError):
         if subject.object == "payment_intent":
-            # The probe or the undo reads the payment.
-            return [Completion(key=f"{key}{suffix}", status="changed") for key in keys for suffix in ("", ":undo")]
-        if subject.object == "refund" and keys:
-            # Read here, since it may fail weeks after its saga has ended.
-            refund = await answered(client().v1.refunds.retrieve_async(subject.id))
-            key, failure = metadata_of(refund, KEY) or "", failure_of(refund)
-            return [Completion(key=key, status="failed" if failure else "changed", reason=failure, by="stripe")]
+            return _payment_completions(keys)
+        if subject.object == "refund":
+            return [await _refund_completion(subject.id)]
     return []
 
 
+def _payment_completions(step_keys: list[str]) -> list[Completion]:
+    """Wake both the steps of a payment and their undos. Whichever of them is waiting then reads the payment."""
+    completions: list[Completion] = []
+    for key in step_keys:
+        completions.append(Completion(key=key, status="changed"))
+        completions.append(Completion(key=f"{key}:undo", status="changed"))
+    return completions
+
+
+async def _refund_completion(refund_id: str) -> Completion:
+    """Read a refund, and report it to its undo. A refund can fail weeks later, when no undo is left to read it."""
+    refund = await with_tool_errors(client().v1.refunds.retrieve_async(refund_id))
+    key = metadata_of(refund, KEY_FIELD) or ""
+    failure = failure_of(refund)
+    return Completion(key=key, status="failed" if failure else "changed", reason=failure, by="stripe")
+
+
 def _verified(payload: bytes, signature: str) -> _Event:
-    if not (secret := current_account().webhook_secret.get_secret_value()):
+    """Parse an event, or raise ``InvalidWebhook`` unless Stripe has signed it recently."""
+    secret = current_account().webhook_secret.get_secret_value()
+    if not secret:
         raise InvalidWebhook("webhooks are off: set STRIPE_WEBHOOK_SECRET")
     try:
         stripe.WebhookSignature.verify_header(payload.decode(), signature, secret, stripe.Webhook.DEFAULT_TOLERANCE)
