@@ -26,7 +26,7 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from sqlalchemy import Connection, Double, Index, Insert, LargeBinary, Text, delete, func, select, update
+from sqlalchemy import Connection, Double, Index, Insert, LargeBinary, Select, Text, delete, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
@@ -87,12 +87,14 @@ class BlockingSaver(BaseCheckpointSaver[Any]):
 
     @override
     async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:
-        for saved in await asyncio.to_thread(lambda: [*self.list(config, **options)]):
+        # ``list`` reads lazily, so it is also consumed in the thread.
+        found = await asyncio.to_thread(lambda: [*self.list(config, **options)])
+        for saved in found:
             yield saved
 
     @override
-    async def aput(self, *given: Any, **named: Any) -> RunnableConfig:
-        return await asyncio.to_thread(self.put, *given, **named)
+    async def aput(self, *args: Any, **kwargs: Any) -> RunnableConfig:
+        return await asyncio.to_thread(self.put, *args, **kwargs)
 
     @override
     async def aput_writes(
@@ -105,8 +107,8 @@ class BlockingSaver(BaseCheckpointSaver[Any]):
         await asyncio.to_thread(self.delete_thread, thread_id)
 
     @override
-    async def aget_delta_channel_history(self, **named: Any) -> Mapping[str, DeltaChannelHistory]:
-        return await asyncio.to_thread(self.get_delta_channel_history, **named)
+    async def aget_delta_channel_history(self, **kwargs: Any) -> Mapping[str, DeltaChannelHistory]:
+        return await asyncio.to_thread(self.get_delta_channel_history, **kwargs)
 
 
 class SqlSaver(BlockingSaver):
@@ -127,22 +129,25 @@ class SqlSaver(BlockingSaver):
         self._envelope = Envelope(cipher, accept_plain, max_bytes=_MAX_BYTES, compress_above=1024)
         is_sqlite = self._engine.dialect.name == "sqlite"
         insert: Any = sqlite.insert if is_sqlite else postgresql.insert
-        # Building a statement takes as long as running it.
+        # The statements are built once, because building one takes as long as running it.
         self._inserts = {
-            (row, replace): _insert(insert(row.__table__), replace=replace)
-            for row in (_CheckpointRow, _WriteRow)
+            (table, replace): _on_conflict(insert(table.__table__), replace=replace)
+            for table in (_CheckpointRow, _WriteRow)
             for replace in (False, True)
         }
-        # SQLite's own wait for its single writer polls, with pauses of up to 100 ms.
+        # SQLite allows one writer. Without this lock the others would poll, with pauses of up to 100 ms.
         self._one_writer = threading.Lock() if is_sqlite else nullcontext()
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close the connections to the database."""
         self._engine.dispose()
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return next(self.list({"configurable": {"checkpoint_ns": "", **config["configurable"]}}, limit=1), None)
+        # Without a namespace, ``list`` would also return the checkpoints of subgraphs.
+        in_one_namespace: RunnableConfig = {"configurable": {"checkpoint_ns": "", **config["configurable"]}}
+        newest_first = self.list(in_one_namespace, limit=1)
+        return next(newest_first, None)
 
     @override
     def list(
@@ -153,17 +158,21 @@ class SqlSaver(BlockingSaver):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
-        given, row = config["configurable"] if config else {}, _CheckpointRow
-        query = select(row.thread, row.namespace, row.checkpoint).order_by(row.checkpoint.desc())
-        for column, name in zip(query.selected_columns, ("thread_id", "checkpoint_ns", "checkpoint_id"), strict=True):
-            query = query if given.get(name) is None else query.where(column == str(given[name]))
-        if before and (newer := get_checkpoint_id(before)):
-            query = query.where(row.checkpoint < newer)
+        query = _select_keys(config, before)
+        # Metadata is encrypted, so only this process can filter by it. The database can then apply no limit either.
+        if not filter:
+            query = query.limit(limit)
         with reading(self._engine) as connection:
-            keys = connection.execute(query.limit(None if filter else limit)).all()
-        # Metadata is encrypted, so only this process can filter by it.
-        found = (saved for key in keys if (saved := self._read(*key)) and _matches(saved.metadata, filter or {}))
-        return islice(found, limit)
+            keys = connection.execute(query).all()
+
+        def read_matching() -> Iterator[CheckpointTuple]:
+            for thread, namespace, checkpoint in keys:
+                # The thread may have been deleted since its keys were read.
+                saved = self._read(thread, namespace, checkpoint)
+                if saved and _matches(saved.metadata, filter or {}):
+                    yield saved
+
+        return islice(read_matching(), limit)
 
     @override
     def put(
@@ -174,9 +183,13 @@ class SqlSaver(BlockingSaver):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         key = _key_of(config) | {"checkpoint": checkpoint["id"]}
-        saved = [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)]
-        body = self._seal(saved, _place_of("checkpoint", key))
-        self._store(_CheckpointRow, [key | {"written": datetime.now(UTC).timestamp(), "body": body}], replace=True)
+        # The config names the checkpoint from which this one continues.
+        parent_id = get_checkpoint_id(config)
+        contents = [checkpoint, get_checkpoint_metadata(config, metadata), parent_id]
+        body = self._seal(contents, _place_of("checkpoint", key))
+
+        row = key | {"written": datetime.now(UTC).timestamp(), "body": body}
+        self._store(_CheckpointRow, [row], replace=True)
         return _config_of(**key)
 
     @override
@@ -186,10 +199,15 @@ class SqlSaver(BlockingSaver):
         key = _key_of(config)
         rows: list[dict[str, Any]] = []
         for number, (channel, value) in enumerate(writes):
-            row = key | {"task": task_id, "place": WRITES_IDX_MAP.get(channel, number), "path": task_path}
-            rows.append(row | {"body": self._seal([channel, value], _place_of("task's write", row))})
-        # As in LangGraph's savers, a task's first result stands, and only its errors and interrupts are replaced.
-        self._store(_WriteRow, rows, replace=all(channel in WRITES_IDX_MAP for channel, _ in writes))
+            # LangGraph gives its special channels, such as errors and interrupts, fixed places of their own.
+            place = WRITES_IDX_MAP.get(channel, number)
+            row = key | {"task": task_id, "place": place, "path": task_path}
+            body = self._seal([channel, value], _place_of("task's write", row))
+            rows.append(row | {"body": body})
+
+        # As in LangGraph's savers, a task's first result is kept, and only its errors and interrupts are replaced.
+        are_all_special = all(channel in WRITES_IDX_MAP for channel, _ in writes)
+        self._store(_WriteRow, rows, replace=are_all_special)
 
     @override
     def delete_thread(self, thread_id: str) -> None:
@@ -198,9 +216,10 @@ class SqlSaver(BlockingSaver):
     def delete_threads(self, threads: Sequence[str]) -> None:
         """Erase threads, also from SQLite's write-ahead log."""
         for first in range(0, len(threads), _DELETED_AT_ONCE):
+            batch = threads[first : first + _DELETED_AT_ONCE]
             with self._writing() as connection:
-                for row in (_WriteRow, _CheckpointRow):
-                    connection.execute(delete(row).where(row.thread.in_(threads[first : first + _DELETED_AT_ONCE])))
+                for table in (_WriteRow, _CheckpointRow):
+                    connection.execute(delete(table).where(table.thread.in_(batch)))
         if threads:
             truncate_journal(self._engine)
 
@@ -211,13 +230,14 @@ class SqlSaver(BlockingSaver):
 
     def delete_idle(self, since: datetime) -> None:
         """Erase threads with no checkpoint since ``since``. Only whole threads: a checkpoint may need its ancestors."""
-        row = _CheckpointRow
-        idle = select(row.thread).group_by(row.thread).having(func.max(row.written) < since.timestamp())
+        last_written = func.max(_CheckpointRow.written)
+        idle = select(_CheckpointRow.thread).group_by(_CheckpointRow.thread).having(last_written < since.timestamp())
         with reading(self._engine) as connection:
             threads = connection.scalars(idle).all()
         self.delete_threads(threads)
 
     def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
+        """Read and decrypt one checkpoint, with the writes of the tasks that have run after it."""
         key = {"thread": thread, "namespace": namespace, "checkpoint": checkpoint}
         order = (_WriteRow.path, _WriteRow.task, _WriteRow.place)
         of_writes = select(_WriteRow.task, _WriteRow.place, _WriteRow.path, _WriteRow.body)
@@ -226,22 +246,24 @@ class SqlSaver(BlockingSaver):
             rows = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
         if body is None:
             return None
-        state, metadata, parent = self._open(body, _place_of("checkpoint", key))
+
+        state, metadata, parent_id = self._open(body, _place_of("checkpoint", key))
         writes: list[tuple[str, str, Any]] = []
         for task, place, path, write in rows:
             row = key | {"task": task, "place": place, "path": path}
             channel, value = self._open(write, _place_of("task's write", row))
             writes.append((task, channel, value))
-        return CheckpointTuple(
-            _config_of(**key), state, metadata, parent and _config_of(thread, namespace, parent), writes
-        )
+
+        parent = _config_of(thread, namespace, parent_id) if parent_id else None
+        return CheckpointTuple(_config_of(**key), state, metadata, parent, writes)
 
     def _store(
-        self, row: type[_CheckpointRow | _WriteRow], rows: Sequence[Mapping[str, object]], *, replace: bool
+        self, table: type[_CheckpointRow | _WriteRow], rows: Sequence[Mapping[str, object]], *, replace: bool
     ) -> None:
+        """Insert rows. A row whose key exists is overwritten if ``replace`` is set, and is otherwise kept."""
         if rows:
             with self._writing() as connection:
-                connection.execute(self._inserts[row, replace], rows)
+                connection.execute(self._inserts[table, replace], rows)
 
     @contextmanager
     def _writing(self) -> Generator[Connection]:
@@ -249,6 +271,7 @@ class SqlSaver(BlockingSaver):
             yield connection
 
     def _seal(self, value: object, place: Place) -> bytes:
+        """Serialize and encrypt a value. Its first line names the format, which ``_open`` needs."""
         kind, data = self.serde.dumps_typed(value)
         return self._envelope.seal(kind.encode() + b"\n" + data, place)
 
@@ -257,12 +280,37 @@ class SqlSaver(BlockingSaver):
         return self.serde.loads_typed((kind.decode(), data))
 
 
+def _select_keys(config: RunnableConfig | None, before: RunnableConfig | None) -> Select[str, str, str]:
+    """Build the query for the keys of the checkpoints that match ``config`` and precede ``before``, newest first."""
+    columns = {
+        "thread_id": _CheckpointRow.thread,
+        "checkpoint_ns": _CheckpointRow.namespace,
+        "checkpoint_id": _CheckpointRow.checkpoint,
+    }
+    query = select(_CheckpointRow.thread, _CheckpointRow.namespace, _CheckpointRow.checkpoint)
+
+    wanted = config["configurable"] if config else {}
+    for name, column in columns.items():
+        if wanted.get(name) is not None:
+            query = query.where(column == str(wanted[name]))
+
+    # LangGraph's checkpoint ids increase with time.
+    before_id = get_checkpoint_id(before) if before else None
+    if before_id:
+        query = query.where(_CheckpointRow.checkpoint < before_id)
+    return query.order_by(_CheckpointRow.checkpoint.desc())
+
+
 def _place_of(kind: str, columns: Mapping[str, str | int]) -> Place:
-    """The place of a row's body. It needs no tenant, since a thread's id is that of a workflow, and so unique."""
+    """The place for which a row's body is encrypted, so that the body can't be read if it is copied to another row.
+
+    The place needs no tenant, since a thread's id is that of a workflow, and so unique.
+    """
     return Place("", kind, tuple(columns[name] for name in sorted(columns)))
 
 
-def _insert(insert: sqlite.Insert | postgresql.Insert, *, replace: bool) -> Insert:
+def _on_conflict(insert: sqlite.Insert | postgresql.Insert, *, replace: bool) -> Insert:
+    """Make an INSERT overwrite a row with the same key if ``replace`` is set, and otherwise keep that row."""
     if not replace:
         return insert.on_conflict_do_nothing()
     others = {column.name: insert.excluded[column.name] for column in insert.table.columns if not column.primary_key}
@@ -274,9 +322,13 @@ def _matches(metadata: Mapping[str, object], wanted: Mapping[str, object]) -> bo
 
 
 def _key_of(config: RunnableConfig) -> dict[str, Any]:
-    given = config["configurable"]
-    thread, namespace = str(given["thread_id"]), given.get("checkpoint_ns", "")
-    return {"thread": thread, "namespace": namespace, "checkpoint": get_checkpoint_id(config)}
+    """The values of the key columns for the checkpoint that a config names."""
+    configurable = config["configurable"]
+    return {
+        "thread": str(configurable["thread_id"]),
+        "namespace": configurable.get("checkpoint_ns", ""),
+        "checkpoint": get_checkpoint_id(config),
+    }
 
 
 def _config_of(thread: str, namespace: str, checkpoint: str) -> RunnableConfig:

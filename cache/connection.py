@@ -1,4 +1,12 @@
-"""The connection to Redis: every operation has a time budget, and a circuit breaker skips a failing server."""
+"""The connection to Redis: every operation has a time budget, and a circuit breaker skips a failing server.
+
+Redis is only a cache, so a failing Redis must not slow down a turn. As in an electric circuit, *closed* means working::
+
+    closed ── a refused connection, or ``max_failures`` timeouts in a row ──> open
+    open   ── a probe in the background has connected ──────────────────────> closed
+
+While the circuit is open, every operation raises ``RedisUnavailable`` at once, and its caller reads the database.
+"""
 
 import asyncio
 import logging
@@ -162,6 +170,7 @@ class Connection:
         return await self.run(lambda: script(keys=[key], args=arguments))
 
     def _require_closed_circuit(self) -> None:
+        """Fail at once if the circuit is open. That is also the occasion to start the next probe, if one is due."""
         if self._circuit_closed:
             return
         if asyncio.get_running_loop().time() >= self._next_probe:
@@ -169,6 +178,7 @@ class Connection:
         raise RedisUnavailable("Redis is skipped until a probe succeeds", circuit_open=True)
 
     async def _timed(self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
+        """Await a command for at most ``seconds``, and count its success or failure for the circuit breaker."""
         limit = asyncio.timeout(seconds)
         try:
             async with limit:
@@ -187,23 +197,31 @@ class Connection:
     def _fired_late(self, limit: asyncio.Timeout) -> bool:
         """Whether a timeout fired long after it was due: this process was busy, so Redis may not be at fault."""
         due = limit.when()
-        now = asyncio.get_running_loop().time()
-        return limit.expired() and due is not None and now - due > self._options.budget / 4
+        if not limit.expired() or due is None:
+            return False
+        delay = asyncio.get_running_loop().time() - due
+        return delay > self._options.budget / 4
 
     def _count_failure(self, error: Exception) -> None:
+        """Count a failed operation, and open the circuit if Redis seems to be down."""
         if self._shut_down:
+            # ``aclose`` has interrupted the operation.
             return
         self._last_error = _describe(error)
         self._failures += 1
-        # A refused connection opens the circuit at once; a timeout may be caused by this process.
+
+        # A refused connection opens the circuit at once; a single timeout may be caused by this process.
+        # TimeoutError is a subclass of OSError.
         refused = isinstance(error, (RedisConnectionError, OSError)) and not isinstance(error, TimeoutError)
-        if self._circuit_closed and (refused or self._failures >= self._options.max_failures):
+        seems_down = refused or self._failures >= self._options.max_failures
+        if self._circuit_closed and seems_down:
             self._circuit_closed = False
             self._opened += 1
             self._next_probe = asyncio.get_running_loop().time() + self._options.open_for
             log.warning("Redis is unavailable, skipping it for %g s: %s", self._options.open_for, self._last_error)
 
     def _start_probe(self) -> asyncio.Task[None]:
+        """Start a probe unless one is running, and return the running probe."""
         if self._probe is None or self._probe.done():
             self._probe = asyncio.create_task(self._connect())
         return self._probe
@@ -212,6 +230,7 @@ class Connection:
         await self.redis.execute_command("PING")
 
     async def _connect(self) -> None:
+        """The probe: close the circuit if Redis answers, and otherwise set the time of the next probe."""
         try:
             async with asyncio.timeout(self._options.connect_timeout):
                 # Open all connections now, so that no operation spends its budget on connecting.
@@ -228,25 +247,31 @@ def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
-# A rate limit that all processes share through Redis. Without Redis, each process applies it separately.
-
-
 class SharedRate:
-    """A rate limiter that spaces calls evenly, at ``per_second`` for each lane (an independent, named limit)."""
+    """A rate limiter that spaces calls evenly, at ``per_second`` for each lane (an independent, named limit).
+
+    All processes share the limit through Redis. Without Redis, each process applies the limit separately.
+    """
 
     def __init__(self, redis: Connection, name: str, per_second: float) -> None:
-        self._redis, self._name, self._interval = redis, name, 1 / per_second
+        self._redis = redis
+        self._name = name
+        self._interval = 1 / per_second
+        # For each lane, the time of this process's next free slot.
         self._free_at: dict[str, float] = {}
 
     async def wait(self, lane: str) -> None:
         """Wait until the rate allows the next call in this lane."""
-        turn = max(time.monotonic(), self._free_at.get(lane, 0))
-        self._free_at[lane] = turn + self._interval
+        # The slot in this process is reserved first, so that the limit also holds if Redis fails.
+        slot = max(time.monotonic(), self._free_at.get(lane, 0))
+        self._free_at[lane] = slot + self._interval
+
         with suppress(RedisUnavailable):
-            key, micros = f"cm:rate:{self._name}:{lane}", max(1, round(self._interval * 1e6))
-            wait = cast("int", await self._redis.script(_RESERVE, key, [micros]))
-            turn = max(turn, time.monotonic() + wait / 1e6)
-        await asyncio.sleep(turn - time.monotonic())
+            key = f"cm:rate:{self._name}:{lane}"
+            interval_micros = max(1, round(self._interval * 1e6))
+            wait_micros = cast("int", await self._redis.script(_RESERVE, key, [interval_micros]))
+            slot = max(slot, time.monotonic() + wait_micros / 1e6)
+        await asyncio.sleep(slot - time.monotonic())
 
 
 # Creates Redis clients from URLs. docs/concepts/context-cache.md documents the forms.
@@ -273,7 +298,9 @@ def make_client(url: str, *, socket_timeout: float) -> RedisClient:
     try:
         return _make(url, socket_timeout)
     except (TypeError, ValueError) as error:
-        raise ValueError(f"redis_url: {str(error).removeprefix('AbstractConnection.__init__() ')}") from error
+        # A misspelled option is a TypeError of redis-py's constructor, whose name means nothing to the user.
+        reason = str(error).removeprefix("AbstractConnection.__init__() ")
+        raise ValueError(f"redis_url: {reason}") from error
 
 
 def _make(url: str, socket_timeout: float) -> RedisClient:
@@ -290,12 +317,15 @@ def _make(url: str, socket_timeout: float) -> RedisClient:
 
 
 def _sentinel(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisClient:
+    """Create a client of the master that the URL's Sentinels name for its service."""
     service, _, db = parts.path.removeprefix("/").partition("/")
     if not service:
         raise ValueError("the Sentinel service is missing: redis+sentinel://host:26379/SERVICE[/DB]")
     options = _options(_first_host_url(scheme, parts, f"/{db or 0}"), socket_timeout)
+    # The Sentinels supply the master's address.
     for name in ("host", "port"):
         options.pop(name, None)
+
     # Sentinels have separate users, if any: don't send them the password of the data nodes.
     sentinel_options = {name: value for name, value in options.items() if name not in {"username", "password", "db"}}
     sentinel = Sentinel(_hosts(parts, "sentinel"), sentinel_kwargs=sentinel_options)
@@ -309,12 +339,14 @@ def _sentinel(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisCl
 
 
 def _cluster(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisClient:
+    """Create a client of a cluster, which it discovers from any of the URL's hosts."""
     if parts.path not in {"", "/", "/0"}:
         raise ValueError(f"a cluster only has database 0, not {parts.path!r}")
     options = _options(_first_host_url(scheme, parts, ""), socket_timeout)
     for name in ("host", "port", "db"):
         options.pop(name, None)
-    redis = RedisCluster(startup_nodes=[ClusterNode(host, port) for host, port in _hosts(parts, "cluster")], **options)
+    nodes = [ClusterNode(host, port) for host, port in _hosts(parts, "cluster")]
+    redis = RedisCluster(startup_nodes=nodes, **options)
     return RedisClient(redis, redis.aclose)
 
 
@@ -324,28 +356,36 @@ def _options(url: str, socket_timeout: float) -> dict[str, Any]:
     connection_class: type[PlainConnection] = parsed.pop("connection_class", PlainConnection)
     # redis-py rejects a misspelt option only when it connects, which would be too late for an error message.
     connection_class(**parsed)
+
+    # ``parse_url`` returns the options of a connection. The clients have other names for two of them.
     if "path" in parsed:
         parsed["unix_socket_path"] = parsed.pop("path")
     if connection_class is SSLConnection:
         parsed["ssl"] = True
-    return {
+
+    defaults = {
         # Every server speaks RESP2, and a new connection needs no HELLO.
         "protocol": 2,
         # The circuit breaker decides about retries.
         "retry": Retry(NoBackoff(), 0),
         "socket_timeout": socket_timeout,
         "socket_connect_timeout": socket_timeout,
-    } | parsed
+    }
+    return defaults | parsed
 
 
 def _first_host_url(scheme: str, parts: SplitResult, path: str) -> str:
+    """Reduce a URL with several hosts to a plain URL with the first, so that redis-py can parse its other parts."""
     userinfo, at, hosts = parts.netloc.rpartition("@")
-    return urlunsplit((scheme, f"{userinfo}{at}{hosts.partition(',')[0]}", path, parts.query, ""))
+    first_host = hosts.partition(",")[0]
+    return urlunsplit((scheme, f"{userinfo}{at}{first_host}", path, parts.query, ""))
 
 
 def _hosts(parts: SplitResult, topology: str) -> list[tuple[str, int]]:
+    """The name and port of each host in a URL such as ``redis+cluster://user:password@one:6379,two``."""
     addresses: list[tuple[str, int]] = []
-    for text in parts.netloc.rpartition("@")[2].split(","):
+    host_list = parts.netloc.rpartition("@")[2]
+    for text in host_list.split(","):
         host = urlsplit(f"//{text}")
         if not host.hostname:
             raise ValueError("a host is empty: separate hosts with one comma, host:port,host:port")

@@ -1,4 +1,9 @@
-"""The context cache: an in-process ("near") cache first, then Redis. A value that can't be verified is a miss."""
+"""The context cache: an in-process ("near") cache first, then Redis. A value that can't be verified is a miss.
+
+The database has every context, and the session's workflow knows the version and the digest of the newest. A turn asks
+for exactly that context: "version 7, digest 3fa…". If Redis has version 6, or other contents, or is down, then the turn
+reads the database. So the cache needs no invalidation, and a wrong value in Redis costs only time.
+"""
 
 from collections import Counter
 from contextlib import suppress
@@ -36,13 +41,22 @@ if size == 0 then return false end
 if tonumber(ARGV[2]) > 0 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end
 return redis.call('GET', KEYS[1])
 """
-# At an equal version the caller wins: its value comes from the source of truth.
+"""A Lua script that returns a value, or nil. A key that is too large or no string is deleted, and gives a number.
+
+Its arguments are the largest size, and the milliseconds to which the expiry is reset, or 0 to keep the expiry.
+"""
+
 _WRITE = """
 local head = redis.pcall('GETRANGE', KEYS[1], 0, 16)
 local stored = type(head) == 'string' and tonumber(string.match(head, '^(%d+)\\n'))
 if stored and stored > tonumber(ARGV[1]) then return 0 end
 redis.call('SET', KEYS[1], ARGV[1] .. '\\n' .. ARGV[2], 'PX', ARGV[3])
 return 1
+"""
+"""A Lua script that stores a value and returns 1, unless a newer version is stored.
+
+Its arguments are the version, the value, and the milliseconds until it expires. At an equal version the caller wins,
+because its value comes from the source of truth.
 """
 
 
@@ -67,7 +81,7 @@ class ContextCache:
         envelope: Envelope | None = None,
     ) -> None:
         self.tenant = NAME.validate_python(tenant)
-        # Canonical JSON by digest: callers can't modify bytes.
+        # This maps digests to canonical JSON. It keeps bytes and not objects, which a caller could modify.
         self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
         self._counts = Counter[CounterName]()
         envelope = envelope or Envelope(cipher=connection.cipher)
@@ -99,9 +113,12 @@ class ContextCache:
         near = self._near.get(ref.digest)
         if near is not None:
             context = Context.from_canonical(near)
-            if (context.tenant, context.session, context.version) == (self.tenant, ref.session, ref.version):
+            # All tenants and sessions share the near cache, so knowing a digest must not be enough to read a context.
+            is_own = context.tenant == self.tenant and context.session == ref.session
+            if is_own and context.version == ref.version:
                 self._counts["hits_near"] += 1
                 return context
+
         stored = await self._contexts.read(ref.session)
         if stored is None:
             return None
@@ -142,13 +159,18 @@ class ContextCache:
         stored = await self._snapshots.read(session)
         if stored is None:
             return None
-        self._counts["hits_redis" if stored.digest == digest else "misses_digest"] += 1
-        return stored if stored.digest == digest else None
+        if stored.digest != digest:
+            self._counts["misses_digest"] += 1
+            return None
+        self._counts["hits_redis"] += 1
+        return stored
 
     async def put_snapshot(self, snapshot: Snapshot) -> bool:
         """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
         self._require_tenant(snapshot.tenant, "checkpoint")
-        return self._snapshots.fits(snapshot) and await self._snapshots.write(snapshot)
+        if not self._snapshots.fits(snapshot):
+            return False
+        return await self._snapshots.write(snapshot)
 
     async def facts(self, session: str) -> Facts | None:
         """A session's facts in Redis, possibly a minute behind the workflow. If None, read them from the workflow."""
@@ -165,9 +187,12 @@ class ContextCache:
             ValueError: The facts belong to another tenant.
         """
         self._require_tenant(facts.tenant, "facts")
-        return self._facts.fits(facts) and await self._facts.write(facts)
+        if not self._facts.fits(facts):
+            return False
+        return await self._facts.write(facts)
 
     def _keep_near(self, digest: str, canonical: bytes) -> None:
+        # LRUCache raises an error for a value that is larger than the whole cache.
         if len(canonical) <= self._near.maxsize:
             self._near[digest] = canonical
 
@@ -205,9 +230,10 @@ class VersionedStore(Generic[ValueT]):
 
     def fits(self, value: ValueT) -> bool:
         """Return True if a value is within the size limit; otherwise increment the ``too_large`` counter."""
-        small_enough = len(value.canonical) <= self.envelope.max_bytes
-        self.counts["too_large"] += not small_enough
-        return small_enough
+        if len(value.canonical) > self.envelope.max_bytes:
+            self.counts["too_large"] += 1
+            return False
+        return True
 
     async def write(self, value: ValueT) -> bool:
         """Store a value unless Redis has a newer version. Returns whether it was stored."""
@@ -216,47 +242,57 @@ class VersionedStore(Generic[ValueT]):
         try:
             stored = await self.connection.script(_WRITE, self._key(value.session), arguments)
         except RedisUnavailable as error:
-            self.counts["circuit_open"] += error.circuit_open
-            self.counts["puts_unavailable"] += 1
+            self._count_unavailable("puts_unavailable", error)
             return False
         self.counts["puts" if stored else "conflicts"] += 1
         return bool(stored)
 
     async def read(self, session: str) -> ValueT | None:
         """The value in Redis, or None, which counts as a miss. The caller counts the hit."""
-        arguments = [self.envelope.max_stored_bytes, int(self.ttl * 1000) if self.refresh_ttl else 0]
+        new_ttl_ms = int(self.ttl * 1000) if self.refresh_ttl else 0
+        arguments = [self.envelope.max_stored_bytes, new_ttl_ms]
         try:
             reply = await self.connection.script(_READ, self._key(session), arguments)
         except RedisUnavailable as error:
-            self.counts["circuit_open"] += error.circuit_open
-            self.counts["misses_unavailable"] += 1
+            self._count_unavailable("misses_unavailable", error)
             return None
         if reply is None:
             self.counts["misses_absent"] += 1
             return None
+
         try:
             return self._decode(session, reply)
         except (Undecodable, ValidationError):
             self.counts["poisoned"] += 1
-            # Its version number could block valid values.
+            # If the invalid value claims a high version, it would keep every valid value from being written.
             with suppress(RedisUnavailable):
                 await self.remove(session)
             return None
 
+    def _count_unavailable(self, counter: CounterName, error: RedisUnavailable) -> None:
+        self.counts[counter] += 1
+        if error.circuit_open:
+            self.counts["circuit_open"] += 1
+
     def _decode(self, session: str, value: object) -> ValueT:
+        """Decrypt and parse a reply of ``_READ``. Anyone with access to Redis may have written the value."""
         if not isinstance(value, bytes):
             raise Undecodable("too large or not a string; the script removed it")
         version, newline, body = value.partition(b"\n")
-        if not newline or len(version) >= _HEADER_BYTES or not version.isdigit():
+        has_version = newline and len(version) < _HEADER_BYTES and version.isdigit()
+        if not has_version:
             raise Undecodable("no version")
-        return self.model.from_canonical(self.envelope.open(body, self._place(session, int(version))))
+        canonical = self.envelope.open(body, self._place(session, int(version)))
+        return self.model.from_canonical(canonical)
 
     async def remove(self, session: str) -> None:
         """Delete a value. Raises ``RedisUnavailable``."""
         await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
 
     def _place(self, session: str, version: int) -> Place:
+        """What a value is encrypted for. It can't be decrypted under another tenant, kind, session or version."""
         return Place(self.tenant, self.kind, (session, version))
 
     def _key(self, session: str) -> str:
+        # The braces are a hash tag: a Redis cluster keeps all keys of one session on one node.
         return f"cm:{{{self.tenant}/{session}}}:{self.kind}"

@@ -33,6 +33,7 @@ return id
 """
 
 _Reply = list[tuple[bytes, list[tuple[bytes, dict[bytes, bytes]]]]]
+"""The reply of XREAD: the name and the entries of each stream. An entry is its id and its fields."""
 
 
 class _Payload(Frozen):
@@ -118,6 +119,7 @@ class Feed:
                 yield FeedLost(after=position)
                 return
             for id_, event in self._entries(session, reply):
+                # The position also moves past an entry that can't be decoded, which would otherwise be read forever.
                 position = id_
                 if event:
                     yield event
@@ -128,12 +130,17 @@ class Feed:
 
     def _entries(self, session: str, reply: _Reply) -> list[tuple[str, FeedEvent | None]]:
         """The entries with their ids. An undecodable entry is None, so that readers can skip it."""
-        stored = [(id_.decode(), fields.get(_FIELD)) for _, entries in reply for id_, fields in entries]
-        return [(id_, self._decode(session, id_, sealed)) for id_, sealed in stored]
+        decoded: list[tuple[str, FeedEvent | None]] = []
+        for _stream, entries in reply:
+            for raw_id, fields in entries:
+                id_ = raw_id.decode()
+                decoded.append((id_, self._decode(session, id_, fields.get(_FIELD))))
+        return decoded
 
     def _decode(self, session: str, id_: str, sealed: bytes | None) -> FeedEvent | None:
         try:
-            payload = _Payload.model_validate_json(self._envelope.open(sealed, self._place(session)))
+            plain = self._envelope.open(sealed, self._place(session))
+            payload = _Payload.model_validate_json(plain)
         except (Undecodable, ValidationError):
             return None
         return FeedEvent(id=id_, kind=payload.kind, data=payload.data)
@@ -142,6 +149,7 @@ class Feed:
         return Place(self.tenant, "feed event", session)
 
     def _key(self, session: str) -> str:
+        # The braces are a hash tag: a Redis cluster keeps all keys of one session on one node.
         return f"cm:{{{self.tenant}/{session}}}:feed"
 
 

@@ -131,9 +131,11 @@ class _Handlers:
 
     @property
     def _cache(self) -> ContextCache:
+        """The cache of the tenant whose request is being handled."""
         return self._caches.for_tenant(self._sessions.tenant)
 
     def register(self, server: FastMCP) -> None:
+        """Add each reading handler to the server twice, as a resource and as a tool, and ``put_fact`` as a tool."""
         readers: tuple[tuple[str, _Read], ...] = (
             ("countermand://sessions", self.list_sessions),
             ("countermand://sessions/{session}/context", self.get_context),
@@ -179,7 +181,8 @@ class _Handlers:
             raise _not_found("session", session)
         if isinstance(answer, FactRefused):
             raise ToolError(answer.reason, log_level=logging.INFO)
-        # Also after a conflict, so that the next read returns the current version.
+
+        # The cache is also refreshed after a conflict, so that the client's next read returns the current version.
         await self._refresh_facts(session)
         if isinstance(answer, FactConflict):
             current = answer.current_version
@@ -202,9 +205,13 @@ class _Handlers:
         events = await self._feeds.for_tenant(self._sessions.tenant).read(session, after, count)
         if isinstance(events, FeedLost):
             return FeedPage(available=False, after=after, events=())
-        if not events and after == BEGINNING and await self._sessions.facts(session) is None:
+        if events:
+            return FeedPage(available=True, after=events[-1].id, events=events)
+
+        # Redis can't tell an empty feed from a session that does not exist, so the workflow is asked.
+        if after == BEGINNING and await self._sessions.facts(session) is None:
             raise _not_found("session", session)
-        return FeedPage(available=True, after=events[-1].id if events else after, events=events)
+        return FeedPage(available=True, after=after, events=events)
 
     async def saga_status(self, saga_id: SagaId) -> JsonObject:
         """Read a saga's report: its state, steps, cause and residuals."""
@@ -236,7 +243,7 @@ def _as_result(read: _Read) -> Callable[..., Awaitable[ToolResult]]:
 
 
 def _view(context: Context, source: Source) -> ContextView:
-    # Every field was validated with the context.
+    # Validation is skipped to save time: every field was already validated as part of the context.
     return ContextView.model_construct(
         session=context.session,
         version=context.version,

@@ -41,6 +41,8 @@ class DataSerializer(JsonPlusSerializer):
             return super().loads_typed(data)
         if kind != _PACKED:
             raise Undecodable(f"a checkpoint has the format {kind!r:.40}, which Countermand does not write")
+
+        # LangGraph's strict mode takes a list of the callables that it may use, so each value gets its own list.
         allowed = [name for name in _names_in(packed) if _is_data_class(name)]
         return JsonPlusSerializer(allowed_msgpack_modules=allowed).loads_typed(data)
 
@@ -49,21 +51,26 @@ def _names_in(packed: bytes) -> set[_Name]:
     """The callables that a packed value names. Each object is an extension whose data begins with such a name."""
     names: set[_Name] = set()
 
-    def note(_code: int, extension: bytes) -> None:
-        match ormsgpack.unpackb(extension, ext_hook=note, option=ormsgpack.OPT_NON_STR_KEYS):
+    def collect(_code: int, extension: bytes) -> None:
+        # The unpacker calls this function again for each nested object. No object is rebuilt.
+        match ormsgpack.unpackb(extension, ext_hook=collect, option=ormsgpack.OPT_NON_STR_KEYS):
             case [str(module), str(name), *_]:
                 names.add((module, name))
             case _:
                 pass
 
-    note(0, packed)
+    collect(0, packed)
     return names
 
 
 def _is_data_class(name: _Name) -> bool:
-    module = sys.modules.get(name[0])
-    # Not ``getattr``: a module may import another one when it is asked for a name.
-    value = vars(module).get(name[1]) if module else None
+    """Whether a name is that of a class which only holds data, in a module that this process has already imported."""
+    module_name, class_name = name
+    module = sys.modules.get(module_name)
+    if not module:
+        return False
+    # This avoids ``getattr``, because a module may import another one when it is asked for a name.
+    value = vars(module).get(class_name)
     if not isinstance(value, type):
         return False
     is_named_tuple = hasattr(value, "_fields") and hasattr(value, "_asdict")

@@ -38,6 +38,7 @@ class Versioned(Frozen):
     def from_canonical(cls, data: bytes) -> Self:
         """Parse a value from canonical JSON, and cache those bytes: serializing again takes longer than parsing."""
         value = cls.model_validate_json(data)
+        # This is where the cached property ``canonical`` keeps its value.
         vars(value)["canonical"] = data
         return value
 
