@@ -46,22 +46,29 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
         ToolRefused: The call belongs to no session, or the session rejects the fact.
     """
     new_value = value.model_dump(mode="json")
+    # The session stores a fact only at the version that was read. If another writer came between, this reads again.
     while True:
         facts = await _facts(call)
         current = _find(facts, name)
         if current is not None and current.value == new_value:
             break
         put = PutFact(name=name, value=new_value, expected_version=current.version if current else 0)
-        try:
-            stored = (
-                await activity.client().get_workflow_handle(facts.session).execute_update("countermand.put_fact", put)
-            )
-        except WorkflowUpdateFailedError as error:
-            raise ToolRefused(str(error.cause)) from error
-        if isinstance(_PutResult.validate_python(stored), Fact):
+        if await _try_put(facts.session, put):
             break
-    if (cache := _cache.get()) is not None:
+
+    cache = _cache.get()
+    if cache is not None:
         await cache.for_tenant(facts.tenant).put_facts(await _facts(call))
+
+
+async def _try_put(session: str, put: PutFact) -> bool:
+    """Ask the session to store a fact. Returns False if the fact is no longer at the expected version."""
+    workflow = activity.client().get_workflow_handle(session)
+    try:
+        answer = await workflow.execute_update("countermand.put_fact", put)
+    except WorkflowUpdateFailedError as error:
+        raise ToolRefused(str(error.cause)) from error
+    return isinstance(_PutResult.validate_python(answer), Fact)
 
 
 async def _facts(call: StepContext) -> Facts:

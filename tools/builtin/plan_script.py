@@ -43,7 +43,7 @@ async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted
 @activity.defn(name=CONTINUE_SCRIPT)
 async def continue_script(given: Continuation) -> ScriptProgress:
     """Replay a script with the recorded answers, up to its next tool call or its end."""
-    # Loaded here, since clients and workflows import this module too.
+    # The interpreter is loaded only here, since clients and workflows import this module too.
     with needs_extra("scripts", "run_plan_script"):
         from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
 
@@ -54,6 +54,8 @@ async def continue_script(given: Continuation) -> ScriptProgress:
 async def check_arguments(call: HostCall, planning: bool) -> JsonObject | str:
     """Validate a call's arguments for a saga without the tool's schema. Return their stored form, or an error text."""
     try:
-        return stored_arguments(parse_arguments(served_tools().named(call.tool).args, call.args, dry_run=planning))
+        tool = served_tools().named(call.tool)
+        arguments = parse_arguments(tool.args, call.args, dry_run=planning)
+        return stored_arguments(arguments)
     except PolicyRefused as refusal:
         return str(refusal).removeprefix("not run: ")

@@ -71,28 +71,38 @@ async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
 
     It has no network, can't call your tools, and is stopped after 10 seconds. Nothing of it remains but its output.
     """
-    if (sandbox := _sandbox.get()) is None:
+    sandbox = _sandbox.get()
+    if sandbox is None:
         raise ToolRefused("this worker has no sandbox for scripts: start it with 'countermand worker'")
-    # As a file, so that Python's tracebacks quote its lines.
-    files = {file.path: file.text.encode() for file in args.files} | {_SCRIPT: args.source.encode()}
+
+    files = {file.path: file.text.encode() for file in args.files}
+    # The script is passed as a file, so that Python's tracebacks quote its lines.
+    files[_SCRIPT] = args.source.encode()
     try:
         result = await sandbox(files, [_PROGRAMS[args.language], _SCRIPT], LIMITS)
     except SandboxFailed as error:
         raise ToolRefused(str(error)) from error
-    texts = {path: text for path, content in result.files.items() if (text := _as_text(content)) is not None}
+
+    text_files = _text_files(result.files)
+    binary_files = len(result.files) - len(text_files)
     return ScriptOutcome(
         exit_code=result.exit_code,
         stdout=result.stdout,
         stderr=result.stderr,
-        files=tuple(TextFile(path=path, text=text) for path, text in texts.items()),
-        omitted=result.omitted + len(result.files) - len(texts),
+        files=tuple(text_files),
+        omitted=result.omitted + binary_files,
         timed_out=result.timed_out,
         isolation_level=result.isolation_level,
     )
 
 
-def _as_text(content: bytes) -> str | None:
-    try:
-        return content.decode()
-    except UnicodeDecodeError:
-        return None
+def _text_files(files: Mapping[str, bytes]) -> list[TextFile]:
+    """Return the files that are UTF-8 text, since a model can read no others."""
+    text_files: list[TextFile] = []
+    for path, content in files.items():
+        try:
+            text = content.decode()
+        except UnicodeDecodeError:
+            continue
+        text_files.append(TextFile(path=path, text=text))
+    return text_files

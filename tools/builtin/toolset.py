@@ -26,6 +26,7 @@ from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorator import irreversible, read_only
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
+"""The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
 
 
 # Model budgets: a tool that asks a person to extend one, and an activity that counts a tenant's daily use.
@@ -51,6 +52,7 @@ async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> Bu
 async def count_in_day(day: LimitsInput, used: Used) -> Used:
     """Add a model call's usage to a tenant's daily total, and return that total."""
     info = activity.info()
+    # The key is the same for every attempt of this activity, so that a retry is not counted twice.
     call = ModelUse(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
     return await count_model_use(activity.client(), day, call, task_queue=info.task_queue)
 
@@ -77,11 +79,13 @@ class Revoked(Frozen):
 
 
 async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed[Revoked]:
+    """Probe ``revoke_transaction``: look for a revocation that this very step has started."""
     saga_id = await _find_saga(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
     if existing is None or existing.by != call.step_key:
         return Probed(ProbeAnswer.NOT_LANDED)
     if existing.report is None:
+        # The revocation is still running.
         return Probed(ProbeAnswer.UNKNOWN)
     return Probed(ProbeAnswer.LANDED, _revoked(existing.report))
 
@@ -113,13 +117,18 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
     turn = _TURN.match(call.saga_id)
     if turn is None:
         return None
-    earlier = [f"{turn['prefix']}{number}" for number in range(int(turn["turn"]) - 1, 0, -1)]
+
+    numbers_newest_first = reversed(range(1, int(turn["turn"])))
+    earlier = [f"{turn['prefix']}{number}" for number in numbers_newest_first]
     if args.saga_id is not None:
         # A conversation may cancel only its own transactions.
         return args.saga_id if args.saga_id in earlier else None
+
     for saga_id in earlier:
         existing = await revocation(activity.client(), saga_id)
         if existing is not None and existing.by != call.step_key:
+            # This saga is cancelled already. One that this step is revoking is not skipped, or a retry of the step
+            # would cancel a second saga.
             continue
         if await revocable(activity.client(), saga_id):
             return saga_id
@@ -127,7 +136,8 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
 
 
 def _revoked(report: SagaReport) -> Revoked:
-    return Revoked(saga_id=report.id, state=report.state, left=tuple(left.for_customer() for left in report.residuals))
+    left = tuple(residual.for_customer() for residual in report.residuals)
+    return Revoked(saga_id=report.id, state=report.state, left=left)
 
 
 BUILTIN = Toolset(

@@ -53,15 +53,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
     if program is None:
         raise SandboxFailed("the sandbox needs bubblewrap 0.8 or newer: apt-get install bubblewrap")
     with system_call_filter() as rules:
-        command = (
-            program,
-            *("--unshare-all", "--unshare-user", "--disable-userns", "--cap-drop", "ALL", "--seccomp", str(rules)),
-            *("--die-with-parent", "--new-session", "--hostname", "sandbox", "--clearenv", "--setenv", "PATH", PATH),
-            *(part for path in SYSTEM for part in ("--ro-bind-try", path, path)),
-            *("--proc", "/proc", "--dev", "/dev", "--remount-ro", "/dev"),
-            *("--size", str(limits.disk), "--tmpfs", "/tmp", "--remount-ro", "/"),  # noqa: S108 - the sandbox's own
-            *("python3", "-I", "-S", "-c", INSIDE),
-        )
+        command = [program, *_options(limits, rules), "python3", "-I", "-S", "-c", INSIDE]
         report = await read_report(
             command,
             seconds=limits.seconds + GRACE,
@@ -69,15 +61,28 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
             job=job.model_dump_json().encode(),
             pass_fds=(rules,),
         )
-    return SandboxResult(**dict(parse_outcome(report)), backend="bwrap", isolation_level="shared-kernel")
+    return SandboxResult.of(parse_outcome(report), backend="bwrap", isolation_level="shared-kernel")
 
 
-# The seccomp filter that blocks dangerous system calls in a sandbox which shares the machine's kernel.
+def _options(limits: Limits, filter_descriptor: int) -> list[str]:
+    """The options with which bubblewrap builds the sandbox. It applies the mounts in this order."""
+    # The job gets namespaces of its own, without a network, and can neither create more nor keep any privilege.
+    options = ["--unshare-all", "--unshare-user", "--disable-userns", "--cap-drop", "ALL"]
+    options += ["--seccomp", str(filter_descriptor)]
+    # It ends with the worker, and sees neither the worker's terminal nor its environment.
+    options += ["--die-with-parent", "--new-session", "--hostname", "sandbox", "--clearenv", "--setenv", "PATH", PATH]
+
+    for path in SYSTEM:
+        options += ["--ro-bind-try", path, path]
+    options += ["--proc", "/proc", "--dev", "/dev", "--remount-ro", "/dev"]
+    # Only /tmp is writable, so its size limits all files of the job together.
+    options += ["--size", str(limits.disk), "--tmpfs", "/tmp", "--remount-ro", "/"]  # noqa: S108 - the sandbox's own
+    return options
 
 
 @contextmanager
 def system_call_filter() -> Generator[int]:
-    """A compiled seccomp filter, as a file descriptor.
+    """Compile the seccomp filter that blocks dangerous system calls, and yield a file descriptor to read it from.
 
     Raises:
         SandboxFailed: The machine has no libseccomp.
@@ -97,12 +102,18 @@ def system_call_filter() -> Generator[int]:
         raise SandboxFailed(
             "libseccomp is missing: install your distribution's package, such as libseccomp2"
         ) from error
+
     rules = SyscallFilter(ALLOW)
     for name in REFUSED:
         rules.add_rule(ERRNO(errno.EPERM), name)
-    for family in set(range(max(FAMILIES))) - set(FAMILIES):
-        rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, EQ, family))
-    rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, GT, max(FAMILIES)))
+
+    # A rule can't say "none of FAMILIES". So each lower family gets a rule of its own, and one rule covers all higher.
+    highest_allowed = max(FAMILIES)
+    for family in range(highest_allowed):
+        if family not in FAMILIES:
+            rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, EQ, family))
+    rules.add_rule(ERRNO(errno.EAFNOSUPPORT), "socket", Arg(0, GT, highest_allowed))
+
     with os.fdopen(os.memfd_create("filter"), "w+b") as file:
         rules.export_bpf(file)
         file.seek(0)

@@ -21,7 +21,13 @@ from countermand.tools.sandbox.job import (
     parse_outcome,
     read_report,
 )
-from countermand.tools.sandbox.microvm import GRACE, find_program, initial_file_system
+from countermand.tools.sandbox.microvm import (
+    DIE_WITH_PARENT,
+    GRACE,
+    find_program,
+    guest_memory_mib,
+    initial_file_system,
+)
 
 PINS = Path("/etc/countermand/firecracker.sha256")
 """Names Firecracker's program and an uncompressed Linux kernel, with their SHA-256, as ``sha256sum`` writes them."""
@@ -36,17 +42,19 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
     """
     job = Job(files=files, argv=argv, limits=limits)
     program, kernel = await to_thread(pinned_files)
-    python, busybox = find_program("python3"), find_program("busybox")
+    python = find_program("python3")
+    busybox = find_program("busybox")
     system = await to_thread(initial_file_system, job.model_dump_json().encode(), python, busybox)
+
+    # The initial file system and the configuration are files in memory, which Firecracker inherits.
     with os.fdopen(os.memfd_create("system"), "wb") as archive, os.fdopen(os.memfd_create("machine"), "w") as machine:
         archive.write(system)
         archive.flush()
         json.dump(configuration(kernel, f"/proc/self/fd/{archive.fileno()}", len(system), limits), machine)
         machine.flush()
-        command = (
-            *("setpriv", "--pdeathsig", "KILL", program, "--no-api", "--level", "Error"),
-            *("--config-file", f"/proc/self/fd/{machine.fileno()}"),
-        )
+
+        config_file = f"/proc/self/fd/{machine.fileno()}"
+        command = [*DIE_WITH_PARENT, program, "--no-api", "--level", "Error", "--config-file", config_file]
         try:
             report = await read_report(
                 command,
@@ -58,7 +66,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
             outcome = parse_outcome(report)
         except SandboxFailed as error:
             raise SandboxFailed(f"{error} (COUNTERMAND_SANDBOX=firecracker is unverified: vm is tested)") from error
-    return SandboxResult(**dict(outcome), backend="firecracker", isolation_level="vm")
+    return SandboxResult.of(outcome, backend="firecracker", isolation_level="vm")
 
 
 def pinned_files() -> tuple[Path, Path]:
@@ -68,17 +76,22 @@ def pinned_files() -> tuple[Path, Path]:
         SandboxFailed: A file is missing, or is not the pinned one.
     """
     try:
-        pins = [line.split(maxsplit=1) for line in PINS.read_text("utf-8").splitlines()]
-        (program_pin, program), (kernel_pin, kernel) = pins
-        for pin, path in ((program_pin, program), (kernel_pin, kernel)):
-            if sha256(Path(path).read_bytes()).hexdigest() != pin:
-                raise SandboxFailed(f"{path} does not have the SHA-256 in {PINS}: restore it, or pin the new one")
+        # Any other number of lines raises ValueError.
+        program_line, kernel_line = PINS.read_text("utf-8").splitlines()
+        return _pinned_file(program_line), _pinned_file(kernel_line)
     except (OSError, ValueError) as error:
         raise SandboxFailed(
             f"the sandbox firecracker needs two files and their pins ({error}): "
             f"sha256sum /path/to/firecracker /path/to/vmlinux >{PINS}"
         ) from error
-    return Path(program), Path(kernel)
+
+
+def _pinned_file(line: str) -> Path:
+    """Return the path in a line of ``PINS``, if the file still has the SHA-256 that the line begins with."""
+    pin, path = line.split(maxsplit=1)
+    if sha256(Path(path).read_bytes()).hexdigest() != pin:
+        raise SandboxFailed(f"{path} does not have the SHA-256 in {PINS}: restore it, or pin the new one")
+    return Path(path)
 
 
 def configuration(kernel: Path, system: str, size: int, limits: Limits) -> dict[str, object]:
@@ -87,7 +100,7 @@ def configuration(kernel: Path, system: str, size: int, limits: Limits) -> dict[
     Args:
         kernel: An uncompressed Linux kernel.
         system: The path of the initial file system.
-        size: Its size in bytes.
+        size: The size of the initial file system, in bytes.
         limits: The job's limits.
     """
     return {
@@ -97,5 +110,5 @@ def configuration(kernel: Path, system: str, size: int, limits: Limits) -> dict[
             "boot_args": f"quiet panic=-1 reboot=k pci=off disk={limits.disk}",
         },
         "drives": [],
-        "machine-config": {"vcpu_count": 1, "mem_size_mib": (limits.memory + limits.disk + 4 * size) // 2**20},
+        "machine-config": {"vcpu_count": 1, "mem_size_mib": guest_memory_mib(limits, size)},
     }

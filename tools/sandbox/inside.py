@@ -1,7 +1,7 @@
 """Runs one job inside of a sandbox: reads it from stdin as JSON, and writes its outcome to stdout (see ``job.py``).
 
-The sandbox's own Python runs this text, so it imports nothing but the standard library. It has no rights that the job
-does not have.
+The sandbox's own Python runs this text, so it imports nothing but the standard library. This program has no rights that
+the job does not have.
 """
 
 import base64
@@ -27,20 +27,26 @@ class Output(threading.Thread):
 
     def __init__(self, pipe: IO[bytes] | None, limit: int) -> None:
         super().__init__()
-        self.pipe, self.limit, self.kept, self.size = cast("IO[bytes]", pipe), limit, b"", 0
+        self.pipe = cast("IO[bytes]", pipe)
+        self.limit = limit
+        self.kept = b""
+        self.size = 0
         self.start()
 
     def run(self) -> None:
-        """Read; in a thread of its own."""
+        """Read until the pipe is closed. This runs in the thread."""
         while chunk := os.read(self.pipe.fileno(), 65536):
-            self.kept += chunk[: self.limit - len(self.kept)]
+            room = self.limit - len(self.kept)
+            self.kept += chunk[:room]
             self.size += len(chunk)
 
     def text(self) -> str:
         """Wait for the end, and return what was kept."""
         self.join()
-        cut = f"\n(cut: it had {self.size:,} bytes)" if self.size > self.limit else ""
-        return self.kept.decode("utf-8", "replace") + cut
+        text = self.kept.decode("utf-8", "replace")
+        if self.size > self.limit:
+            text += f"\n(cut: it had {self.size:,} bytes)"
+        return text
 
 
 def run(job: dict[str, Any]) -> dict[str, Any]:
@@ -50,15 +56,22 @@ def run(job: dict[str, Any]) -> dict[str, Any]:
     for name, content in given.items():
         (FOLDER / name).parent.mkdir(parents=True, exist_ok=True)
         (FOLDER / name).write_bytes(content)
+
     process = start_program(job)
-    stdout, stderr = Output(process.stdout, limits["output"]), Output(process.stderr, limits["output"])
+    stdout = Output(process.stdout, limits["output"])
+    stderr = Output(process.stderr, limits["output"])
+    timed_out = False
     try:
-        exit_code, timed_out = process.wait(limits["seconds"]), False
+        exit_code = process.wait(limits["seconds"])
     except subprocess.TimeoutExpired:
-        exit_code, timed_out = -signal.SIGKILL, True
+        exit_code = -signal.SIGKILL
+        timed_out = True
+    # A daemon of the program could otherwise keep the pipes open, and change files while they are read.
     end_all_processes()
+
     files, omitted = changed_files(FOLDER, given, limits["output"])
     return {
+        # Python reports the end by a signal as its negative number, and a shell as 128 plus that number.
         "exit_code": exit_code if exit_code >= 0 else 128 - exit_code,
         "stdout": stdout.text(),
         "stderr": stderr.text(),
@@ -72,16 +85,18 @@ def start_program(job: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start a job's program within its limits."""
     limits = job["limits"]
 
-    def limit() -> None:
-        for what, most in (
-            (resource.RLIMIT_CPU, limits["cpu_seconds"]),
-            (resource.RLIMIT_AS, limits["memory"]),
-            (resource.RLIMIT_NPROC, limits["processes"]),
-            (resource.RLIMIT_FSIZE, limits["disk"]),
-            (resource.RLIMIT_NOFILE, 256),
-            (resource.RLIMIT_CORE, 0),
-        ):
-            resource.setrlimit(what, (most, most))
+    def apply_limits() -> None:
+        maximums = {
+            resource.RLIMIT_CPU: limits["cpu_seconds"],
+            resource.RLIMIT_AS: limits["memory"],
+            resource.RLIMIT_NPROC: limits["processes"],
+            resource.RLIMIT_FSIZE: limits["disk"],
+            resource.RLIMIT_NOFILE: 256,
+            resource.RLIMIT_CORE: 0,
+        }
+        for kind, maximum in maximums.items():
+            # The hard limit is set too, so that the program can't raise the soft one.
+            resource.setrlimit(kind, (maximum, maximum))
 
     return subprocess.Popen(  # noqa: S603 - that is what the sandbox is for
         job["argv"],
@@ -90,7 +105,7 @@ def start_program(job: dict[str, Any]) -> subprocess.Popen[bytes]:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        preexec_fn=limit,  # noqa: PLW1509 - there are no other threads yet
+        preexec_fn=apply_limits,  # noqa: PLW1509 - there are no other threads yet
     )
 
 
@@ -101,28 +116,45 @@ def end_all_processes() -> None:
 
 
 def changed_files(root: Path, given: dict[str, bytes], limit: int) -> tuple[dict[str, str], int]:
-    """The files that the job created or changed, in base64, and the number of those that can't be returned."""
+    """Collect the files that the job created or changed, up to ``limit`` bytes together.
+
+    Returns:
+        The contents in base64 by path, and the number of further files that can't be returned.
+    """
     files: dict[str, str] = {}
     omitted = 0
-    for folder, folders, names in os.walk(root):
+    bytes_left = limit
+    for folder, subfolders, file_names in os.walk(root):
         if len(folder) > len(str(root)) + LONGEST_PATH:
-            # Thousands of nested folders would exceed Python's recursion limit.
-            omitted += len(folders)
-            folders.clear()
-        for path in (Path(folder, name) for name in names):
+            # Descend no further: thousands of nested folders would exceed Python's recursion limit.
+            omitted += len(subfolders)
+            subfolders.clear()
+
+        for file_name in file_names:
+            path = Path(folder, file_name)
             name = str(path.relative_to(root))
-            if path.is_symlink() or not path.is_file() or not os.access(path, os.R_OK):
+            if not is_readable_file(path):
                 omitted += 1
                 continue
+
             size = path.stat().st_size
-            if name in given and size == len(given[name]) and path.read_bytes() == given[name]:
+            is_unchanged = name in given and size == len(given[name]) and path.read_bytes() == given[name]
+            if is_unchanged:
                 continue
-            if size > limit or len(files) == MAX_FILES or len(name) > LONGEST_PATH or not name.isprintable():
+
+            has_room = size <= bytes_left and len(files) < MAX_FILES
+            has_valid_name = len(name) <= LONGEST_PATH and name.isprintable()
+            if has_room and has_valid_name:
+                files[name] = base64.urlsafe_b64encode(path.read_bytes()).decode()
+                bytes_left -= size
+            else:
                 omitted += 1
-                continue
-            files[name] = base64.urlsafe_b64encode(path.read_bytes()).decode()
-            limit -= size
     return files, omitted
+
+
+def is_readable_file(path: Path) -> bool:
+    """Whether a path is an ordinary file that can be read. A link could lead anywhere, and a pipe could block."""
+    return not path.is_symlink() and path.is_file() and os.access(path, os.R_OK)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal, cast
+from typing import Annotated, Literal, Self, cast
 
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 
@@ -40,7 +40,10 @@ class SandboxFailed(CountermandError):
 
 
 def _relative(path: str) -> str:
-    if not path.isprintable() or not 0 < len(path) <= LONGEST_PATH or {"", ".", ".."} & set(path.split("/")):
+    """Accept only a path that stays inside of the job's folder."""
+    # An absolute path has an empty first part.
+    has_special_part = any(part in {"", ".", ".."} for part in path.split("/"))
+    if has_special_part or not path.isprintable() or len(path) > LONGEST_PATH:
         raise ValueError("not a relative path, such as data/input.csv")
     return path
 
@@ -95,6 +98,11 @@ class SandboxResult(Outcome):
     backend: str
     isolation_level: IsolationLevel
 
+    @classmethod
+    def of(cls, outcome: Outcome, *, backend: str, isolation_level: IsolationLevel) -> Self:
+        """Add the sandbox to an outcome. The backend names itself, because a job could forge anything in its report."""
+        return cls(**dict(outcome), backend=backend, isolation_level=isolation_level)
+
 
 Sandbox = Callable[[Mapping[str, bytes], Sequence[str], Limits], Awaitable[SandboxResult]]
 """A backend: runs a command on some files within limits. Raises ``SandboxFailed``."""
@@ -102,6 +110,7 @@ Sandbox = Callable[[Mapping[str, bytes], Sequence[str], Limits], Awaitable[Sandb
 
 def largest_report(limits: Limits) -> int:
     """Return the maximum size in bytes of a genuine report. JSON may escape one character as six bytes."""
+    # Stdout and stderr each take up to 6 times the limit, and the files up to twice. The constant is for paths.
     return 14 * limits.output + 100_000
 
 
@@ -109,16 +118,13 @@ def parse_outcome(report: bytes) -> Outcome:
     """Check the report from a sandbox.
 
     Raises:
-        SandboxFailed: It is not a report. The message quotes its end, where programs write their errors.
+        SandboxFailed: The text is not a report. The message quotes its end, where programs write their errors.
     """
     try:
         return Outcome.model_validate_json(report)
     except ValidationError as error:
-        said = as_one_line(report[-300:].decode("utf-8", "replace")) or "nothing"
-        raise SandboxFailed(f"the sandbox did not report the job's outcome; it printed: {said}") from error
-
-
-# Runs the program that is a sandbox, and reads what it reports.
+        printed = as_one_line(report[-300:].decode("utf-8", "replace")) or "nothing"
+        raise SandboxFailed(f"the sandbox did not report the job's outcome; it printed: {printed}") from error
 
 
 async def read_report(
@@ -133,15 +139,15 @@ async def read_report(
     """Run a sandbox to its end, and return what it wrote, errors included.
 
     Args:
-        command: The program, which must end everything that runs in it when it ends.
-        seconds: Time after which it is killed.
-        limit: The most bytes that it may write.
-        job: Its standard input.
-        environment: Its environment; by default empty.
-        pass_fds: Open files that it inherits.
+        command: The sandbox's program, which must end everything that runs in it when it ends.
+        seconds: The time after which the sandbox is killed.
+        limit: The most bytes that the sandbox may write.
+        job: The sandbox's standard input.
+        environment: The sandbox's environment; by default empty.
+        pass_fds: Open files that the sandbox inherits.
 
     Raises:
-        SandboxFailed: It did not start, wrote too much, or did not end in time.
+        SandboxFailed: The sandbox did not start, wrote too much, or did not end in time.
     """
     as_root = os.geteuid() == 0
     try:
@@ -159,11 +165,15 @@ async def read_report(
         )
     except OSError as error:  # for example, root without the capability to change its account
         raise SandboxFailed(f"the sandbox can't start: {error}") from error
-    writer, reader = cast("asyncio.StreamWriter", process.stdin), cast("asyncio.StreamReader", process.stdout)
+
+    writer = cast("asyncio.StreamWriter", process.stdin)
+    reader = cast("asyncio.StreamReader", process.stdout)
     writer.write(job)
     writer.close()
+
     try:
         async with asyncio.timeout(seconds):
+            # This asks for one byte more than is allowed. So the normal case is that the output ends first.
             await reader.readexactly(limit + 1)
     except asyncio.IncompleteReadError as ended:
         return ended.partial
@@ -171,6 +181,7 @@ async def read_report(
         raise SandboxFailed("the job prevented the report of its outcome, and was killed") from error
     finally:
         if not reader.at_eof():
+            # The sandbox is still running: it took too long or wrote too much, or this call was cancelled.
             with suppress(ProcessLookupError):
                 process.kill()
             await reader.read()  # until the last process has ended

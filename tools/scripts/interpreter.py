@@ -4,6 +4,9 @@ The interpreter's state is not kept between calls: the script runs again from it
 A saved state would be larger than most scripts, and another version of the interpreter could not read it, while a
 script needs a millisecond. So that it always makes the same calls, its clock stands still and its random numbers have a
 fixed seed.
+
+A script with two calls, ``order = find_order(id=7)`` and ``refund(payment=order["payment"])``, runs three times. The
+first run stops at ``find_order``. The second gets that call's answer, and stops at ``refund``. The third ends.
 """
 
 import json
@@ -75,15 +78,20 @@ def run_to_next_call(script: str, answered: Sequence[AnsweredCall] = ()) -> Scri
 
 
 def _failed(error: str) -> ScriptProgress:
-    return ScriptProgress(error=error if len(error) <= TEXT_BYTES else f"{error[:TEXT_BYTES]} …")
+    """The outcome of a script that has failed. The script controls the error's text, so a long text is cut."""
+    if len(error) > TEXT_BYTES:
+        error = f"{error[:TEXT_BYTES]} …"
+    return ScriptProgress(error=error)
 
 
 def _run(session: MontySession, script: str, answered: Sequence[AnsweredCall]) -> ScriptProgress:
+    """Resume the interpreter each time it stops, until the script ends or makes a call that has no answer yet."""
     printed = CollectString(max_bytes=MAX_PRINTED)
     state = session.feed_start(script, print_callback=printed)
-    earlier = iter(answered)
-    # One payload carries all earlier calls to the next run.
-    arguments = Budget("the arguments of its calls", LARGEST_MAX_BYTES)
+    answers = iter(answered)
+    # The arguments of all calls share a limit, because one payload carries all earlier calls to the next run.
+    arguments_budget = Budget("the arguments of its calls", LARGEST_MAX_BYTES)
+
     while True:
         match state:
             case MontyComplete():
@@ -91,18 +99,22 @@ def _run(session: MontySession, script: str, answered: Sequence[AnsweredCall]) -
                 Budget("the value of its last line", MAX_BYTES).spend(output)
                 return ScriptProgress(output=_as_json(output), printed=printed.output)
             case NameLookupSnapshot():
+                # The script reads a name that it has not defined. We supply no value, so it gets a NameError.
                 state = state.resume()
             case FunctionSnapshot(is_os_function=True):
+                # The script asks for the operating system, as for a file. It gets an error.
                 state = state.resume_not_handled()
             case FunctionSnapshot():
-                arguments.spend(state.function_name)
-                arguments.spend(state.kwargs)
+                # The script calls a function that it has not defined, which is taken as a tool.
+                arguments_budget.spend(state.function_name)
+                arguments_budget.spend(state.kwargs)
                 try:
                     call = _host_call(state)
                 except TypeError as error:
                     state = state.resume({"exception": error})
                     continue
-                answer = next(earlier, None)
+
+                answer = next(answers, None)
                 if answer is None:
                     return ScriptProgress(call=call, printed=printed.output)
                 if answer.call != call:
@@ -116,12 +128,13 @@ def _run(session: MontySession, script: str, answered: Sequence[AnsweredCall]) -
 
 
 def _host_call(state: FunctionSnapshot) -> HostCall:
-    """The call that a script makes. Raises ``TypeError``."""
+    """Convert a script's call to a tool call. Raises ``TypeError`` unless it has only JSON keyword arguments."""
     name = str(state.function_name)
     if state.args:
         raise TypeError(f"{name}() takes keyword arguments only")
     try:
-        return HostCall(tool=name, args=JSON_OBJECT.validate_json(json.dumps(state.kwargs, allow_nan=False)))
+        arguments = JSON_OBJECT.validate_json(json.dumps(state.kwargs, allow_nan=False))
+        return HostCall(tool=name, args=arguments)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{name}(): its arguments must have a JSON form") from error
 

@@ -36,14 +36,17 @@ class Budget:
             return
         if depth == MAX_DEPTH:
             raise TooLarge(f"{self._subject}: nested deeper than {MAX_DEPTH} levels: use a flatter value")
+
         self._count(len("[]"))
         for part in parts:
             self.spend(part, depth + 1)
 
     def _size_of(self, value: object) -> int:
+        """The bytes that a value without parts has as text."""
         if isinstance(value, int) and value.bit_length() > _MAX_BITS:
             raise TooLarge(f"{self._subject}: an integer has more than {_MAX_BITS:,} bits: use a smaller number")
         if isinstance(value, str | bytes) and len(value) > self._limit:
+            # The value is too large in any case, so ``repr`` need not make a copy of it.
             return len(value)
         return len(repr(value).encode())
 
@@ -54,7 +57,7 @@ class Budget:
 
 
 def _parts_of(value: object) -> Iterable[object] | None:
-    """What a value contains; None if it contains no other values."""
+    """Return all that would appear in a container's text, names included; None for a value that is no container."""
     match value:
         case MontyClassProxy() | MontyClassTypeProxy():
             return value.name, value.attributes
