@@ -1,4 +1,8 @@
-"""The data converter of Countermand's clients and workers."""
+"""The data converter of Countermand's clients and workers: it decides what reaches Temporal's database.
+
+A tool that raises ``ValueError("bad key sk-live_...")`` would leave that key in a history, in plain text. So failures
+are masked and truncated here, and encrypted like payloads if there is a key. Large payloads can go to a folder instead.
+"""
 
 import asyncio
 import dataclasses
@@ -6,7 +10,7 @@ import hashlib
 import os
 import re
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import Message
@@ -36,10 +40,14 @@ from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.sizes import truncated
 from countermand.saga.storage.envelope import Cipher
 
-_MESSAGE_BYTES, _STACK_BYTES = 4_000, 8_000
-_CAUSES_BYTES, _DETAILS_BYTES = 100_000, 1_000_000
-_READ = 100_000
-"""The parts of a failure that are kept, and the characters searched for secrets. Temporal limits a payload to 2 MB."""
+# How much of each part of a failure is kept. Temporal limits a payload to 2 MB.
+_MESSAGE_BYTES = 4_000
+_STACK_BYTES = 8_000
+_CAUSES_BYTES = 100_000
+_DETAILS_BYTES = 1_000_000
+
+_SEARCHED_CHARACTERS = 100_000
+"""How much of a text is searched for secrets. The rest would be truncated anyway."""
 
 _RETRIED_BYTES = 3_000
 """Temporal replaces the last failure of a retried activity by "Failure exceeds size limit" if it has over 4 KB."""
@@ -55,7 +63,7 @@ def data_converter(
     With a cipher, failures are encrypted like payloads, and plain payloads are refused unless ``accept_plain``.
     """
     converter = given or DataConverter()
-    if not _carries_models(converter):
+    if not _converts_pydantic_models(converter):
         converter = dataclasses.replace(converter, payload_converter_class=UnencryptedPayloadConverter)
     if converter.failure_converter_class is DefaultFailureConverter:
         converter = dataclasses.replace(converter, failure_converter_class=MaskingFailureConverter)
@@ -68,11 +76,12 @@ def data_converter(
     )
 
 
-def _carries_models(converter: DataConverter) -> bool:
-    """Whether payloads can be pydantic models, also with the converter of another SDK's plugin."""
-    made = converter.payload_converter_class()
-    converters = made.converters.values() if isinstance(made, CompositePayloadConverter) else ()
-    return any(isinstance(converter, PydanticJSONPlainPayloadConverter) for converter in converters)
+def _converts_pydantic_models(converter: DataConverter) -> bool:
+    """Whether a converter already handles pydantic models, as that of another SDK's plugin may."""
+    payload_converter = converter.payload_converter_class()
+    if not isinstance(payload_converter, CompositePayloadConverter):
+        return False
+    return any(isinstance(part, PydanticJSONPlainPayloadConverter) for part in payload_converter.converters.values())
 
 
 async def decode_payloads(message: Message, converter: DataConverter) -> None:
@@ -86,17 +95,25 @@ async def decode_payloads(message: Message, converter: DataConverter) -> None:
             if part is not None:
                 await decode_payloads(part, converter)
         return
+    for part in _parts_of(message):
+        if isinstance(part, Payload):
+            (plain,) = await converter.decode([part], [RawValue])
+            part.CopyFrom(plain.payload)
+        elif isinstance(part, Message):
+            await decode_payloads(part, converter)
+
+
+def _parts_of(message: Message) -> Iterator[object]:
+    """Yield the values of a protobuf message's fields that may hold other messages, with lists and maps unpacked."""
     for field, value in message.ListFields():
         if field.message_type is None:
             continue
-        entries = field.message_type.fields_by_name.get("value") if field.message_type.GetOptions().map_entry else None
-        parts = (value.values() if entries else value) if field.is_repeated else (value,)
-        for part in parts:
-            if isinstance(part, Payload):
-                (plain,) = await converter.decode([part], [RawValue])
-                part.CopyFrom(plain.payload)
-            elif isinstance(part, Message):
-                await decode_payloads(part, converter)
+        if not field.is_repeated:
+            yield value
+        elif field.message_type.GetOptions().map_entry:
+            yield from value.values()
+        else:
+            yield from value
 
 
 # Failure converters that remove secrets from failures and limit their size.
@@ -112,8 +129,9 @@ class MaskingFailureConverter(DefaultFailureConverter):
         super().to_failure(exception, payload_converter, failure)
         # A refusal is meant for the user, and may name their address.
         mask = masked_refusal if failure.application_failure_info.type == REFUSED else masked_for_log
-        failure.message = truncated(mask(failure.message[:_READ]), _MESSAGE_BYTES)
-        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_READ]), _STACK_BYTES)
+        failure.message = truncated(mask(failure.message[:_SEARCHED_CHARACTERS]), _MESSAGE_BYTES)
+        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_SEARCHED_CHARACTERS]), _STACK_BYTES)
+
         if failure.cause.ByteSize() > _CAUSES_BYTES:
             failure.ClearField("cause")
         if failure.application_failure_info.details.ByteSize() > _DETAILS_BYTES:
@@ -136,9 +154,11 @@ class EncodingFailureConverter(MaskingFailureConverter):
     @override
     def to_failure(self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure) -> None:
         super().to_failure(exception, payload_converter, failure)
-        words = {"message": failure.message, "stack_trace": failure.stack_trace}
-        failure.encoded_attributes.CopyFrom(payload_converter.to_payloads([words])[0])
-        failure.message, failure.stack_trace = "Encoded failure", ""
+        # The SDK's own option for this would move the texts before they are masked.
+        texts = {"message": failure.message, "stack_trace": failure.stack_trace}
+        failure.encoded_attributes.CopyFrom(payload_converter.to_payloads([texts])[0])
+        failure.message = "Encoded failure"
+        failure.stack_trace = ""
 
 
 # Keeps large payloads in a folder instead of in Temporal's histories, by Temporal's external storage.
@@ -176,15 +196,17 @@ class PayloadFolder(StorageDriver):
         digest = hashlib.sha256(content).hexdigest()
         make_private_folder(self._folder)
         # Renamed once it is complete, since another process may read it at any time.
-        new = self._folder / f".{uuid.uuid4().hex}"
-        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        temporary = self._folder / f".{uuid.uuid4().hex}"
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        new.rename(self._folder / digest)
+        temporary.rename(self._folder / digest)
         return StorageDriverClaim({_DIGEST: digest})
 
     def _read(self, digest: str) -> Payload:
+        # The name comes from a history, and must not lead out of the folder.
         if not re.fullmatch(r"[0-9a-f]{64}", digest):
             raise PayloadMissing("a history refers to a payload's file by an invalid name: it was forged")
         path = self._folder / digest

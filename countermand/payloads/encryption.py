@@ -1,4 +1,10 @@
-"""Encryption of everything that Temporal and Redis store: a cipher, and the payload codec that uses it."""
+"""Encryption of everything that Temporal and Redis store: a cipher, and the payload codec that uses it.
+
+The key also proves who has written a payload. Anyone who can reach Temporal can send a signal to a saga, but without
+the key its argument is not encrypted, so it is refused. In a workflow, the codec can't raise that error itself (see
+``in_workflow``). It replaces the payload by one with the encoding ``binary/refused``, and the converter for that
+encoding, ``_Unreadable``, raises the error.
+"""
 
 import base64
 import hashlib
@@ -118,8 +124,10 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
         return decoded
 
     def _decrypted(self, payload: Payload) -> Payload:
+        """Decrypt a payload. Raises ``EncryptionError`` if no key fits, or if it is plain and that is not allowed."""
         if payload.metadata.get("encoding") != _ENCODING:
-            if self._accept_plain or (payload == _NOT_STARTED and not self._in_workflow):
+            is_from_server = payload == _NOT_STARTED and not self._in_workflow
+            if self._accept_plain or is_from_server:
                 return payload
             raise EncryptionError(
                 f"a payload is not encrypted, so it is refused: give its sender the key ({KEY_VARIABLE}), or, if it is "
@@ -145,6 +153,7 @@ class UnencryptedPayloadConverter(PydanticPayloadConverter):
 
     def __init__(self) -> None:
         super().__init__()
+        # The parent's constructor takes no further converters, so the list that it has built is set again.
         CompositePayloadConverter.__init__(
             self, *self.converters.values(), _Unreadable(_ENCODING), _Unreadable(_REFUSED)
         )
@@ -186,12 +195,15 @@ def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> Ae
     Raises:
         EncryptionError: A key is malformed.
     """
-    given, source = environment.get(KEY_VARIABLE, ""), KEY_VARIABLE
-    path = folder / KEY_FILE
+    given = environment.get(KEY_VARIABLE, "")
+    source = KEY_VARIABLE
     if not given.strip():
+        path = folder / KEY_FILE
         if not path.exists():
             return None
-        given, source = path.read_text(errors="replace"), str(path)
+        given = path.read_text(errors="replace")
+        source = str(path)
+
     try:
         keys = [base64.b64decode(key, validate=True) for key in given.split()]
     except ValueError:

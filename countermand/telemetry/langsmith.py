@@ -1,4 +1,8 @@
-"""One trace in LangSmith for each turn, with its model calls, steps and undos, on whichever workers they run."""
+"""One trace in LangSmith for each turn, with its model calls, steps and undos, on whichever workers they run.
+
+A turn's workflow creates the trace's root, and names it in a header of each activity that it starts. The worker that
+runs the activity reads the header, and puts what it traces under that root.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -50,6 +54,8 @@ class LangSmithTurns(Interceptor):
 
 
 class _Turn(WorkflowInboundInterceptor):
+    """Posts a turn as the root of its trace, and passes that root on to the turn's activities."""
+
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
         self._activities = _WithHeaders(outbound)
@@ -57,10 +63,16 @@ class _Turn(WorkflowInboundInterceptor):
 
     @override
     async def execute_workflow(self, input: ExecuteWorkflowInput) -> Any:
-        turn, info = input.args[0] if input.args else None, workflow.info()
-        if not isinstance(turn, TurnInput) or (turn.relay and turn.relay.turn == info.workflow_id):
+        turn = input.args[0] if input.args else None
+        info = workflow.info()
+        if not isinstance(turn, TurnInput):
             return await super().execute_workflow(input)
-        # The run is the same in a replay. Posting only queues it for a thread of LangSmith's client, like a log line.
+        if turn.relay and turn.relay.turn == info.workflow_id:
+            # This workflow only passes the message on. The saga's workflow, which makes the calls, has the trace.
+            return await super().execute_workflow(input)
+
+        # LangSmith's run has the same id and start in a replay, so the header is the same too. Posting only queues the
+        # run for a thread of LangSmith's client, like a log line.
         with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
             run = RunTree(
                 id=UUID(info.run_id),
@@ -71,6 +83,7 @@ class _Turn(WorkflowInboundInterceptor):
             )
             if not workflow.unsafe.is_replaying():
                 run.post()
+
         self._activities.headers = {_PARENT: workflow.payload_converter().to_payload(run.dotted_order)}
         result = await super().execute_workflow(input)
         if not workflow.unsafe.is_replaying():
@@ -81,6 +94,8 @@ class _Turn(WorkflowInboundInterceptor):
 
 
 class _WithHeaders(WorkflowOutboundInterceptor):
+    """Adds its ``headers`` to every activity that the workflow starts."""
+
     headers: Mapping[str, Payload] = {}
 
     @override
@@ -90,12 +105,15 @@ class _WithHeaders(WorkflowOutboundInterceptor):
 
 
 class _Calls(ActivityInboundInterceptor):
+    """Runs a turn's activities within its trace, and traces steps and undos. LangChain traces model calls itself."""
+
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
         if _PARENT not in input.headers:
             return await super().execute_activity(input)
         request = input.args[0] if input.args else None
-        with tracing_context(parent=activity.payload_converter().from_payload(input.headers[_PARENT], str)):
+        parent = activity.payload_converter().from_payload(input.headers[_PARENT], str)
+        with tracing_context(parent=parent):
             if not isinstance(request, StepInput | UndoInput):
                 return await super().execute_activity(input)
             with trace(activity.info().activity_type, "tool", inputs=request.args) as run:

@@ -29,14 +29,15 @@ class ForkedAfterConnect(CountermandError):
 
 def silent_runtime() -> Runtime:
     """Return the process's shared runtime for clients, without logs or metrics. Raises ``ForkedAfterConnect``."""
-    runtime, pid = _first_runtime()
-    if pid != os.getpid():
+    runtime, creator_pid = _first_runtime()
+    if creator_pid != os.getpid():
         raise ForkedAfterConnect
     return runtime
 
 
 @cache
 def _first_runtime() -> tuple[Runtime, int]:
+    """Create the shared runtime once, and note the process's id. A forked child inherits both."""
     return create_runtime(), os.getpid()
 
 
@@ -60,11 +61,13 @@ def create_runtime(*, metrics: str | None = None, forward_log: bool = False) -> 
     Raises:
         MetricsUnavailable: The address is invalid, or in use.
     """
-    served = metrics and PrometheusConfig(
-        bind_address=metrics, counters_total_suffix=True, unit_suffix=True, durations_as_seconds=True
-    )
+    prometheus = None
+    if metrics:
+        prometheus = PrometheusConfig(
+            bind_address=metrics, counters_total_suffix=True, unit_suffix=True, durations_as_seconds=True
+        )
     try:
-        return Runtime(telemetry=TelemetryConfig(logging=_FORWARDED if forward_log else None, metrics=served or None))
+        return Runtime(telemetry=TelemetryConfig(logging=_FORWARDED if forward_log else None, metrics=prometheus))
     except (RuntimeError, ValueError) as error:
         raise MetricsUnavailable(
             f"can't serve metrics at {metrics} ({error}): use a free host:port, such as 127.0.0.1:9464"

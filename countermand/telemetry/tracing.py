@@ -5,7 +5,7 @@ https://opentelemetry.io/docs/specs/semconv/gen-ai/ - it has no attributes for u
 
 from collections.abc import Generator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -94,13 +94,15 @@ class _Calls(ActivityInboundInterceptor):
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
         request = input.args[0] if input.args else None
         if isinstance(request, RunInput):
+            # This activity runs a graph. Its model calls are no activities, so a LangChain callback traces them.
             with closing(_ModelCalls()) as spans, bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])):
                 return await super().execute_activity(input)
+
         described = _describe(request)
         if described is None:
             return await super().execute_activity(input)
         name, attributes = described
-        # An exception's message may have what the user typed.
+        # Exceptions are not recorded, since their messages may contain what the user typed.
         with trace.get_tracer(_TRACER).start_as_current_span(
             name, kind=SpanKind.CLIENT, attributes=attributes, record_exception=False, set_status_on_exception=False
         ) as span:
@@ -109,6 +111,17 @@ class _Calls(ActivityInboundInterceptor):
             except Exception as error:
                 _mark_failed(span, error)
                 raise
+
+
+class _OpenCall(NamedTuple):
+    """A model call that has not ended yet."""
+
+    span: Span
+    model: str
+
+
+_UNKNOWN_CALL = _OpenCall(trace.INVALID_SPAN, "")
+"""Stands for a call whose start was not seen, as that of a model that is no chat model. Its span records nothing."""
 
 
 class _ModelCalls(BaseCallbackHandler):
@@ -120,7 +133,7 @@ class _ModelCalls(BaseCallbackHandler):
     def __init__(self) -> None:
         # A served graph runs without the context of its activity.
         self._turn = context.get_current()
-        self._open: dict[UUID, tuple[Span, str]] = {}
+        self._open: dict[UUID, _OpenCall] = {}
 
     @override
     def on_chat_model_start(
@@ -131,14 +144,15 @@ class _ModelCalls(BaseCallbackHandler):
         if agent := agent_in(metadata or {}):
             attributes["gen_ai.agent.name"] = agent
         span = trace.get_tracer(_TRACER).start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
-        self._open[run_id] = span, model
+        self._open[run_id] = _OpenCall(span, model)
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        span, model = self._open.pop(run_id, (trace.INVALID_SPAN, ""))
+        span, model = self._open.pop(run_id, _UNKNOWN_CALL)
         if answer := answer_in(response):
             expected = reports_finish_reason(model, streamed=isinstance(answer, AIMessageChunk))
-            span.set_attribute("gen_ai.response.finish_reasons", [finish_of(answer, reason_expected=expected).value])
+            finish = finish_of(answer, reason_expected=expected)
+            span.set_attribute("gen_ai.response.finish_reasons", [finish.value])
             if usage := answer.usage_metadata:
                 span.set_attribute("gen_ai.usage.input_tokens", usage["input_tokens"])
                 span.set_attribute("gen_ai.usage.output_tokens", usage["output_tokens"])
@@ -146,18 +160,21 @@ class _ModelCalls(BaseCallbackHandler):
 
     @override
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        span, _ = self._open.pop(run_id, (trace.INVALID_SPAN, ""))
+        span = self._open.pop(run_id, _UNKNOWN_CALL).span
         _mark_failed(span, error)
         span.end()
 
     def close(self) -> None:
         """End the spans of calls that were cancelled, which LangChain does not always report."""
-        for span, _ in [*self._open.values()]:
-            span.end()
+        for call in list(self._open.values()):
+            call.span.end()
 
 
 def _mark_failed(span: Span, error: BaseException) -> None:
-    kind = (error.type if isinstance(error, ApplicationError) else None) or type(error).__name__
+    """Give a span the status ``ERROR`` and the error's type, but not its message."""
+    kind = type(error).__name__
+    if isinstance(error, ApplicationError) and error.type:
+        kind = error.type
     span.set_attribute("error.type", kind)
     span.set_status(Status(StatusCode.ERROR))
 
@@ -167,14 +184,14 @@ def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
     kind = activity.info().activity_type
     match request:
         case StepInput():
-            return f"execute_tool {kind}", _step(request.call, kind)
+            return f"execute_tool {kind}", _step_attributes(request.call, kind)
         case UndoInput():
-            return f"undo {request.tool}", {**_step(request.call, request.tool), "countermand.undo": True}
+            return f"undo {request.tool}", {**_step_attributes(request.call, request.tool), "countermand.undo": True}
         case _:
             return None
 
 
-def _step(call: StepContext, tool: str) -> dict[str, AttributeValue]:
+def _step_attributes(call: StepContext, tool: str) -> dict[str, AttributeValue]:
     return {
         "gen_ai.operation.name": "execute_tool",
         "gen_ai.tool.name": tool,
@@ -189,7 +206,9 @@ class _Sagas(WorkflowInboundInterceptor):
 
     def __init__(self, inner: WorkflowInboundInterceptor) -> None:
         super().__init__(inner)
+        # In a session: the trace in which each message was sent, by the id of the child workflow that will answer it.
         self._senders: dict[str, Context] = {}
+        # In a turn: the context of its span.
         self._turn: Context | None = None
 
     @override
@@ -204,7 +223,9 @@ class _Sagas(WorkflowInboundInterceptor):
                 return await super().handle_update_handler(input)
         accepted = await super().handle_update_handler(input)
         if isinstance(accepted, TurnTicket):
-            self._senders.setdefault(message_id_of(workflow.info().workflow_id, accepted.turn), context.get_current())
+            # A session has accepted a message. If the message is a repeat, the first sender keeps the turn.
+            child_id = message_id_of(workflow.info().workflow_id, accepted.turn)
+            self._senders.setdefault(child_id, context.get_current())
         return accepted
 
     @override
@@ -212,20 +233,29 @@ class _Sagas(WorkflowInboundInterceptor):
         info = workflow.info()
         if info.workflow_type in _WITHOUT_SPAN:
             return await super().execute_workflow(input)
+
         start = input.args[0] if input.args else None
-        name, attributes = f"saga {info.workflow_type}", {"countermand.saga.id": saga_id_of(info.workflow_id)}
+        name = f"saga {info.workflow_type}"
+        attributes = {"countermand.saga.id": saga_id_of(info.workflow_id)}
         if isinstance(start, TurnInput):
             name = f"invoke_agent {start.graph.name}"
-            attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.conversation.id": start.session or ""}
+            attributes["gen_ai.operation.name"] = "invoke_agent"
+            attributes["gen_ai.conversation.id"] = start.session or ""
+
         with trace.get_tracer(_TRACER).start_as_current_span(name, attributes=attributes) as span:
             self._turn = context.get_current() if isinstance(start, TurnInput) else None
             result = await super().execute_workflow(input)
             report = result.saga if isinstance(result, TurnResult) else result
             if isinstance(report, SagaReport):
-                span.set_attribute("countermand.saga.state", report.state)
-                if report.state is not SagaState.COMMITTED:
-                    span.set_status(Status(StatusCode.ERROR, report.cause.kind if report.cause else None))
+                _mark_ending(span, report)
             return result
+
+
+def _mark_ending(span: Span, report: SagaReport) -> None:
+    """Give a span its saga's state. A saga that has not committed is an error, although its workflow has completed."""
+    span.set_attribute("countermand.saga.state", report.state)
+    if report.state is not SagaState.COMMITTED:
+        span.set_status(Status(StatusCode.ERROR, report.cause.kind if report.cause else None))
 
 
 class _Turns(WorkflowOutboundInterceptor):

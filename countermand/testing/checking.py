@@ -1,12 +1,19 @@
-"""``check``: run a conversation once for each fault at each write, and judge by what remains at the providers."""
+"""``check``: run a conversation once for each fault at each write, and judge by what remains at the providers.
+
+A saga's report can't show that its undos work: an undo that does nothing also returns. So ``check`` compares the
+providers' state before and after each run. Suppose that a conversation books a flight and a hotel. The first run has no
+fault: it records the model's answers, finds the two writes, and is revoked. Each later run replays those answers with
+one fault, such as a lost answer at the hotel. If the hotel's row then remains, that is a *gap*, and the report says how
+to close it.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, groupby
-from typing import Any, cast
+from itertools import groupby
+from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
@@ -16,11 +23,12 @@ from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.recorder import RunInput
 from countermand.application.client import Countermand
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import ResidualStatus
+from countermand.saga.model.reports import Residual, ResidualStatus
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, counted
+from countermand.testing.answers import RecordedAnswers
 from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultInjector, FaultPoint, State, Write, differing
-from countermand.testing.playing import Conversation, RecordedAnswers, application_of, playing
+from countermand.testing.playing import Conversation, application_of, playing
 from countermand.testing.watched_run import WatchedRun, describe_changes, result_of, state_reader
 
 _FIXES = {
@@ -40,6 +48,7 @@ _FIXES = {
     Fault.STALE_VERSION: "{}: the provider takes a write with an old version: send the version, or remove version=",
     Fault.REPEATED_REQUEST: "{}: send the idempotency_key to the provider, or declare Guarantees(idempotent=False)",
 }
+"""The advice for each kind of gap, by its cause or by the fault that has revealed it. ``{}`` is the tool's name."""
 
 
 class Trial(Frozen):
@@ -79,20 +88,42 @@ class CheckReport(Frozen):
 
     @override
     def __str__(self) -> str:
-        fixes = [*dict.fromkeys(trial.fix for trial in self.trials if trial.fix)]
+        # Several runs may reveal the same gap. Its advice is printed once, as a footnote.
+        fixes = list(dict.fromkeys(trial.fix for trial in self.trials if trial.fix))
         rows = [("step", "fault", "undo verified", "gap", "remains")]
-        for trial in self.trials:
-            remains, gap = "; ".join(trial.remains) or "nothing", f"[{fixes.index(trial.fix) + 1}]" if trial.fix else ""
-            verified = {True: "yes", False: "no", None: "-"}[trial.verified]
-            rows.append((_cut(trial.step, 36), trial.fault, verified, gap, _cut(remains, 200)))
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-        lines += ["", *(f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1))]
+        rows += [_row_of(trial, fixes) for trial in self.trials]
+
+        lines = _aligned(rows)
+        lines.append("")
+        lines += [f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1)]
         if self.undeclared:
             names = ", ".join(self.undeclared)
             lines.append(f"Note: these tools are not declared, so no rollback undoes what they may change: {names}.")
-        gaps = len(fixes)
-        return "\n".join([*lines, f"{counted(gaps, 'gap') if gaps else 'No gap'} in {counted(len(rows) - 1, 'run')}."])
+        gaps = counted(len(fixes), "gap") if fixes else "No gap"
+        lines.append(f"{gaps} in {counted(len(self.trials), 'run')}.")
+        return "\n".join(lines)
+
+
+def _row_of(trial: Trial, fixes: list[str]) -> tuple[str, str, str, str, str]:
+    """Return a trial's row in the table. Its gap is the number of its footnote in ``fixes``."""
+    verified = {True: "yes", False: "no", None: "-"}[trial.verified]
+    gap = f"[{fixes.index(trial.fix) + 1}]" if trial.fix else ""
+    remains = "; ".join(trial.remains) or "nothing"
+    return _cut(trial.step, 36), trial.fault, verified, gap, _cut(remains, 200)
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table, with each column as wide as its longest cell."""
+    widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
+    lines: list[str] = []
+    for row in rows:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append("  ".join(cells).rstrip())
+    return lines
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
 class CheckFailed(AssertionError):
@@ -139,16 +170,20 @@ async def acheck(
 
         check(agent, "A flight to Oslo", state=airline.bookings, faults=[Fault.REFUSAL])
     """
-    if not messages or isinstance(subject, Countermand) != all(map(callable, messages)):
+    needs_functions = isinstance(subject, Countermand)
+    has_functions = all(callable(message) for message in messages)
+    if not messages or needs_functions != has_functions:
         raise TypeError("pass a graph and its messages, or a Countermand and functions that use it")
     if edit is not None and state is None:
         raise TypeError("edit= needs state=, which shows whether the person's change is still there")
+
     trials: list[Trial] = []
     with ExitStack() as resources:
         if isinstance(subject, Countermand):
             sagas = subject
             graph = None
         else:
+            # A graph that is given by its name gets a text as ``countermand chat`` would send it.
             is_chat = isinstance(subject, str) and isinstance(messages[0], str)
             sagas, graph = application_of(subject, resources, served=is_chat)
         checker = _Checker(sagas, graph, messages, context, state, stage, edit)
@@ -156,6 +191,7 @@ async def acheck(
         async for trial in checker.trials(faults):
             trials.append(trial)
             progress(trial)
+
     report = CheckReport(trials=tuple(trials), undeclared=tuple(sorted(checker.undeclared)))
     if not report.passed:
         raise CheckFailed(report)
@@ -165,16 +201,30 @@ async def acheck(
 check = blocking(acheck)
 
 
-def _harm(run: WatchedRun, expected: State, found: State, ignored: Collection[str] = ()) -> Trial | None:
-    """Return the gap of the run with other customers, if its undos have left another state than expected."""
-    if not (harmed := differing(expected, found).difference(ignored, run.final_paths())):
-        return None
-    writes = run.injector.writes
-    fixes = [_FIXES["others"].format(write.tool.name) for write in writes if write.undo_changed & harmed]
-    fixes += [_FIXES["undo"].format(write.tool.name) for write in writes if write.changed & harmed]
-    remains = describe_changes(harmed, expected, found)
-    fix = next(iter(fixes), _FIXES["outside"])
-    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+class _Played(NamedTuple):
+    """How one conversation has ended.
+
+    Attributes:
+        saga_ids: The sagas in which it has made writes.
+        problem: Why it has raised an error, or why one of its sagas did not commit; empty if all went well.
+    """
+
+    saga_ids: list[str]
+    problem: str
+
+
+class _Customers(NamedTuple):
+    """Three equal conversations that have committed, one after another.
+
+    Attributes:
+        second: The sagas of the second.
+        third: The sagas of the third.
+        states: The providers' state after no, one, two and three of the conversations.
+    """
+
+    second: list[str]
+    third: list[str]
+    states: list[State]
 
 
 @dataclass
@@ -182,7 +232,8 @@ class _Checker:
     """Makes the runs of one check.
 
     Attributes:
-        broken: The tools whose undo fails without any fault, which is then the reason for their other gaps.
+        undeclared: The undeclared tools that have run.
+        broken: The tools whose undo fails without any fault. That is then the reason for their other gaps, too.
         unseen: The tools whose effects the state does not show.
     """
 
@@ -199,108 +250,130 @@ class _Checker:
     unseen: set[str] = field(default_factory=set[str])
 
     async def trials(self, faults: Collection[Fault]) -> AsyncGenerator[Trial]:
-        self.answers.is_recording = True
-        async with self._running(FaultPoint(Fault.NONE)) as run:
-            await run.require_steady_state()
-            saga_ids, why_not = await self._converse(run)
-            self.answers.is_recording = False
-            await run.revoke(saga_ids)
-            if why_not or not saga_ids:
-                why_not = why_not or "it has made no call of a declared tool with an effect"
-                raise CountermandError(f"without a fault, the conversation must commit: {why_not}")
-            first, writes = await self._judge("all", run), run.injector.writes
+        """Make the run without a fault, and then one run for each of these faults wherever it can happen."""
+        first, writes = await self._without_fault()
         yield first
-        for step, point in _points(writes):
+        for step, point in _fault_points(writes):
             if point.fault in faults:
                 yield await self._with_fault(step, point)
         if Fault.OTHER_CUSTOMERS in faults:
-            yield await self._beside_others()
+            yield await self._with_other_customers()
         # The person's change stays, so this comes last.
         if Fault.EDITED_MEANWHILE in faults and self.edit is not None:
             yield await self._with_edit()
 
-    async def _with_edit(self) -> Trial:
-        """Commit the conversation, let a person edit, and revoke. A conflict is no gap, but a lost edit is one."""
-        async with self._running(FaultPoint(Fault.EDITED_MEANWHILE)) as run:
-            saga_ids, why_not = await self._converse(run)
-            committed = await run.injector.state()
-            await result_of(self.edit)
-            edited = await run.injector.state()
-            await run.revoke(saga_ids)
-            after = await run.injector.state()
-        theirs = differing(committed, edited)
-        erased = theirs & differing(edited, after)
-        culprits = [write.tool.name for write in run.injector.writes if write.undo_changed & erased]
-        if why_not or not theirs:
-            fix = "the edit was not tried: let the conversation commit, and let edit= change what the state shows"
-            return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=(why_not or "no change",), fix=fix)
-        if erased:
-            fix = _FIXES["erases"].format(culprits[0]) if culprits else _FIXES["outside"]
-            remains = describe_changes(erased, edited, after)
-            return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=remains, verified=False, fix=fix)
-        left = tuple(f"step {write.call.step_no} is left to a person" for write, _ in run.left())
-        return Trial(step="all", fault=Fault.EDITED_MEANWHILE, remains=left)
+    async def _without_fault(self) -> tuple[Trial, list[Write]]:
+        """Commit the conversation with the real model, and revoke it. Return the trial, and the writes to fault."""
+        self.answers.is_recording = True
+        async with self._running(FaultPoint(Fault.NONE)) as run:
+            await run.require_steady_state()
+            played = await self._converse(run)
+            self.answers.is_recording = False
+            await run.revoke(played.saga_ids)
+            if played.problem or not played.saga_ids:
+                problem = played.problem or "it has made no call of a declared tool with an effect"
+                raise CountermandError(f"without a fault, the conversation must commit: {problem}")
+            return await self._judge("all", run), run.injector.writes
 
     async def _with_fault(self, step: str, point: FaultPoint) -> Trial:
+        """Run the conversation with a fault at one write, and revoke whatever has committed nevertheless."""
         async with self._running(point) as run:
-            saga_ids, why_not = await self._converse(run)
-            await run.revoke(saga_ids)
+            played = await self._converse(run)
+            await run.revoke(played.saga_ids)
             if run.injector.target is None:
                 fix = "a run did not get as far as the first: reset the providers before each, with stage="
-                return Trial(step=step, fault=point.fault, remains=(f"not reached: {why_not}",), fix=fix)
+                return Trial(step=step, fault=point.fault, remains=(f"not reached: {played.problem}",), fix=fix)
             return await self._judge(step, run)
 
-    async def _beside_others(self) -> Trial:
-        """Commit the conversation three times, revoke the second and then the third, and look for harm to the others.
+    async def _with_edit(self) -> Trial:
+        """Commit the conversation, let a person edit, and revoke. A conflict is no gap, but a lost edit is one."""
+        fault = Fault.EDITED_MEANWHILE
+        async with self._running(FaultPoint(fault)) as run:
+            played = await self._converse(run)
+            after_commit = await run.injector.state()
+            await result_of(self.edit)
+            after_edit = await run.injector.state()
+            await run.revoke(played.saga_ids)
+            after_revoke = await run.injector.state()
 
-        In that order, an undo that writes an old value back leaves a wrong one. It is no gap if the conversation
-        can't commit three times, as when it takes the only seat, or if the second's undos refuse and change nothing.
+        edited = differing(after_commit, after_edit)
+        if played.problem or not edited:
+            fix = "the edit was not tried: let the conversation commit, and let edit= change what the state shows"
+            return Trial(step="all", fault=fault, remains=(played.problem or "no change",), fix=fix)
+
+        erased = edited & differing(after_edit, after_revoke)
+        if erased:
+            culprits = [write.tool.name for write in run.injector.writes if write.undo_changed & erased]
+            fix = _FIXES["erases"].format(culprits[0]) if culprits else _FIXES["outside"]
+            remains = describe_changes(erased, after_edit, after_revoke)
+            return Trial(step="all", fault=fault, remains=remains, verified=False, fix=fix)
+
+        conflicts = tuple(f"step {write.call.step_no} is left to a person" for write, _ in run.left_to_a_person())
+        return Trial(step="all", fault=fault, remains=conflicts)
+
+    async def _with_other_customers(self) -> Trial:
+        """Commit the conversation three times, and look for harm that one customer's undos do to the others.
+
+        It is no gap if the conversation can't commit three times, as when it takes the only seat.
         """
         async with self._running(FaultPoint(Fault.OTHER_CUSTOMERS)) as run:
-            customers: list[list[str]] = []
+            saga_ids: list[list[str]] = []
             states = [run.before]
             for _ in range(3):
-                saga_ids, why_not = await self._converse(run)
-                customers.append(saga_ids)
+                played = await self._converse(run)
+                saga_ids.append(played.saga_ids)
                 states.append(await run.injector.state())
-                if why_not or not saga_ids:
-                    await run.revoke([*run.reports])
-                    why_not = f"not tried, since it can't be repeated: {why_not or 'it makes no call'}"
-                    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(why_not,))
-            await run.revoke(customers[1])
-            between = await run.injector.state()
-            await run.revoke(customers[2])
-            after, left = await run.injector.state(), run.left()
+                if played.problem or not played.saga_ids:
+                    await run.revoke(list(run.reports))
+                    note = f"not tried, since it can't be repeated: {played.problem or 'it makes no call'}"
+                    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(note,))
+            return await self._revoke_out_of_order(run, _Customers(saga_ids[1], saga_ids[2], states))
+
+    async def _revoke_out_of_order(self, run: WatchedRun, customers: _Customers) -> Trial:
+        """Revoke the second customer, then the third, then the first, and judge the state after each.
+
+        This order reveals an undo that writes an old value back. Say the stock went 9, 8, 7, 6. The second's undo
+        writes 8 and the third's writes 7, although only the first customer is left, so it should be 8.
+
+        It is no gap if an undo of the second refuses to erase what the third has written, and changes nothing.
+        """
+        await run.revoke(customers.second)
+        without_second = await run.injector.state()
+        await run.revoke(customers.third)
+        without_both = await run.injector.state()
+
+        left = run.left_to_a_person()
+        second_has_refused = _are_refusals_of(customers.second, left)
+        # After a refusal the second's effects remain, so the first can't be undone cleanly either.
+        await run.revoke([] if second_has_refused else list(run.reports))
+        if left and not second_has_refused:
             # Nothing was written after the third customer, whose undos must therefore succeed.
-            is_refused = bool(left) and all(
-                write.call.saga_id in customers[1] and (write.was_refused or residual.status is ResidualStatus.WAITING)
-                for write, residual in left
-            )
-            await run.revoke([] if is_refused else [*run.reports])
-            if left and not is_refused:
-                return await self._judge("all", run)
-            first, second, third = (paths - run.final_paths() for paths in map(differing, states, states[1:]))
-            # What only one other customer has changed is theirs, unless it is an item of a list that all change:
-            # such an item has a new path after each change.
-            not_theirs = second | (first & third)
-            if first & second == second & third and (gap := _harm(run, states[3], between, ignored=not_theirs)):
-                return gap
-            undone = [write for write in run.injector.writes if write.was_undone and write.call.saga_id in customers[1]]
-            partly = {path for write in undone for path in write.changed}
-            if gap := _harm(run, states[2], after, ignored=partly) if is_refused else _harm(run, states[1], after):
-                return gap
-            if is_refused:
-                return Trial(
-                    step="all", fault=Fault.OTHER_CUSTOMERS, remains=("an undo refuses to erase later changes",)
-                )
             return await self._judge("all", run)
+
+        if gap := _harm_by_second(run, customers, without_second):
+            return gap
+        if not second_has_refused:
+            if gap := _harm(run, expected=customers.states[1], found=without_both):
+                return gap
+            return await self._judge("all", run)
+
+        # The second's effects remain, except those of the steps that were undone before the refusal.
+        undone_paths: set[str] = set()
+        for write in run.injector.writes:
+            if write.was_undone and write.call.saga_id in customers.second:
+                undone_paths.update(write.changed)
+        if gap := _harm(run, expected=customers.states[2], found=without_both, ignored=undone_paths):
+            return gap
+        return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=("an undo refuses to erase later changes",))
 
     @asynccontextmanager
     async def _running(self, point: FaultPoint) -> AsyncGenerator[WatchedRun]:
+        """Prepare the providers and new servers for one run. Afterwards, undo the effects that the run has left."""
         read_state = state_reader(self.state) if self.state else None
         injector = FaultInjector(point, lambda: self.sagas.activities, read_state, self.answers.stop)
         await result_of(self.stage)
         async with playing(self.sagas, injector) as client:
+            # Not ``finally``: a check that is cancelled or interrupted makes no further calls.
             try:
                 yield WatchedRun(self.sagas, client, injector, await injector.state())
             except Exception:
@@ -308,88 +381,176 @@ class _Checker:
                 raise
             await injector.clean_up()
 
-    async def _converse(self, run: WatchedRun) -> tuple[list[str], str]:
-        """Run the conversation. Return its sagas' ids, and the reason if it failed or a saga did not commit."""
+    async def _converse(self, run: WatchedRun) -> _Played:
+        """Run the conversation, or the user's functions, and wait until their sagas have ended."""
         self.answers.clear()
-        conversation, why_not = self.graph and Conversation(self.graph, self.context), ""
+        conversation = Conversation(self.graph, self.context) if self.graph else None
+        problem = ""
         try:
             if conversation:
-                await conversation.play([*map(_as_input, self.messages)])
-            for function in () if conversation else self.messages:
-                await result_of(partial(asyncio.to_thread, function))
-                if run.injector.target and not run.injector.target.is_irreversible:
-                    break
+                await conversation.play([_as_input(message) for message in self.messages])
+            else:
+                await self._call_functions(run.injector)
         except Exception as error:  # noqa: BLE001 - most faults end in one
-            why_not = f"{type(error).__name__}: {as_one_line(error)}"
+            problem = f"{type(error).__name__}: {as_one_line(error)}"
         saga_ids = await run.end_sagas()
-        for transaction in conversation.transactions if conversation else ():
-            self.undeclared |= transaction.memo.undeclared
-        for cause in filter(None, (run.reports[saga_id].cause for saga_id in saga_ids)):
-            self.undeclared |= {*cause.undeclared}
-            why_not = why_not or cause.message
-        return saga_ids, why_not
+
+        if conversation:
+            for transaction in conversation.transactions:
+                self.undeclared.update(transaction.memo.undeclared)
+        for saga_id in saga_ids:
+            if cause := run.reports[saga_id].cause:
+                self.undeclared.update(cause.undeclared)
+                problem = problem or cause.message
+        return _Played(saga_ids, problem)
+
+    async def _call_functions(self, injector: FaultInjector) -> None:
+        """Call the user's functions in order, and stop after the one whose saga the fault has rolled back."""
+        for function in self.messages:
+            # In a thread, since a sync function would block this loop, on which the state is read.
+            await result_of(partial(asyncio.to_thread, function))
+            if injector.target and not injector.target.is_irreversible:
+                return
 
     async def _judge(self, step: str, run: WatchedRun) -> Trial:
-        injector, after, left = run.injector, await run.injector.state(), run.left()
-        changed = differing(run.before, after) - run.final_paths()
-        remains = [f"step {write.call.step_no} is {residual.status.replace('_', ' ')}" for write, residual in left]
-        remains += describe_changes(changed, run.before, after) or [f"twice: {path}" for path in injector.doubled]
-        made = [write for write in injector.writes if write.result is not None and not write.is_irreversible]
-        if injector.point.fault is Fault.NONE:
-            failed = [write for write, _ in left] + [write for write in made if write.changed & changed]
-            self.broken = {write.tool.name for write in failed}
-            # In other runs, a call may rightly change nothing: it comes after its undo, or repeats another's.
-            self.unseen = {write.tool.name for write in made if not (write.changed or write.undo_changed)}
-        unverified = [_FIXES["unseen"].format(write.tool.name) for write in made if write.tool.name in self.unseen]
-        verified = not (remains or unverified) if made else None
-        fix = next(chain(self._fixes(run, changed), unverified), "")
-        return Trial(step=step, fault=injector.point.fault, remains=tuple(remains), verified=verified, fix=fix)
+        """Compare the state with that before the run, and describe what remains and how to fix it."""
+        injector = run.injector
+        after = await injector.state()
+        left = run.left_to_a_person()
+        unrestored = differing(run.before, after) - run.irreversible_paths()
 
-    def _fixes(self, run: WatchedRun, changed: set[str]) -> Iterator[str]:
+        remains = [f"step {write.call.step_no} is {residual.status.replace('_', ' ')}" for write, residual in left]
+        if unrestored:
+            remains += describe_changes(unrestored, run.before, after)
+        else:
+            remains += [f"twice: {path}" for path in injector.doubled]
+
+        to_undo = [write for write in injector.writes if write.result is not None and not write.is_irreversible]
+        if injector.point.fault is Fault.NONE:
+            self.broken = {write.tool.name for write, _ in left}
+            self.broken.update(write.tool.name for write in to_undo if write.changed & unrestored)
+            # In other runs, a call may rightly change nothing: it comes after its undo, or repeats another's.
+            self.unseen = {write.tool.name for write in to_undo if not (write.changed or write.undo_changed)}
+        unseen_tools = [write.tool.name for write in to_undo if write.tool.name in self.unseen]
+
+        fix = next(self._fixes(run, unrestored), "")
+        if not fix and unseen_tools:
+            fix = _FIXES["unseen"].format(unseen_tools[0])
+        is_verified = not remains and not unseen_tools
+        return Trial(
+            step=step,
+            fault=injector.point.fault,
+            remains=tuple(remains),
+            verified=is_verified if to_undo else None,
+            fix=fix,
+        )
+
+    def _fixes(self, run: WatchedRun, unrestored: set[str]) -> Iterator[str]:
         """Yield advice for fixing the gaps of a run, the most direct cause first."""
         injector = run.injector
         if injector.doubled:
             yield _FIXES[Fault.REPEATED_REQUEST].format(injector.point.tool)
         if injector.accepts_stale:
             yield _FIXES[Fault.STALE_VERSION].format(injector.point.tool)
-        yield from map(_FIXES["elsewhere"].format, injector.unknown_elsewhere)
-        for write, residual in run.left():
-            if residual.status is ResidualStatus.IN_DOUBT:
-                yield _FIXES["probe" if write.is_irreversible else "key"].format(write.tool.name)
-            elif residual.status is ResidualStatus.IN_EFFECT:
-                yield from (_FIXES["pivot"].format(each.tool.name) for each in injector.writes if each.is_irreversible)
-            yield f"{self._undo_fix(write, injector)} ({residual.message.partition(': ')[2] or residual.message})"
+        for tool in injector.unknown_elsewhere:
+            yield _FIXES["elsewhere"].format(tool)
+        for write, residual in run.left_to_a_person():
+            yield from self._fixes_for_residual(write, residual, injector)
+
+        changed_by_calls = {path for write in injector.writes for path in write.changed}
         for write in reversed(injector.writes):
-            if write.undo_changed & changed - {path for each in injector.writes for path in each.changed}:
+            if write.undo_changed & (unrestored - changed_by_calls):
                 yield _FIXES["others"].format(write.tool.name)
-            if write.changed & changed:
-                yield self._undo_fix(write, injector)
-        if changed:
+            if write.changed & unrestored:
+                yield self._fix_for_undo(write, injector)
+        if unrestored:
             yield _FIXES["outside"]
 
-    def _undo_fix(self, write: Write, injector: FaultInjector) -> str:
-        name, fault = write.tool.name, injector.point.fault
-        is_hit = name not in self.broken and (write is injector.target or fault is Fault.KILL)
-        return _FIXES[fault if is_hit and fault in _FIXES else "undo"].format(name)
+    def _fixes_for_residual(self, write: Write, residual: Residual, injector: FaultInjector) -> Iterator[str]:
+        """Yield advice for an effect that its saga has left to a person, the most direct cause first."""
+        if residual.status is ResidualStatus.IN_DOUBT:
+            yield _FIXES["probe" if write.is_irreversible else "key"].format(write.tool.name)
+        elif residual.status is ResidualStatus.IN_EFFECT:
+            # The write has an undo, but an irreversible call has kept the saga from rolling back.
+            for other in injector.writes:
+                if other.is_irreversible:
+                    yield _FIXES["pivot"].format(other.tool.name)
+        reason = residual.message.partition(": ")[2] or residual.message
+        yield f"{self._fix_for_undo(write, injector)} ({reason})"
+
+    def _fix_for_undo(self, write: Write, injector: FaultInjector) -> str:
+        """Return the advice for an undo that has left an effect: that for the fault, if the fault is to blame."""
+        tool = write.tool.name
+        fault = injector.point.fault
+        # A kill affects the undos of all writes; any other fault, only that of its target.
+        is_affected = write is injector.target or fault is Fault.KILL
+        works_without_fault = tool not in self.broken
+        if is_affected and works_without_fault and fault in _FIXES:
+            return _FIXES[fault].format(tool)
+        return _FIXES["undo"].format(tool)
 
 
-def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
+def _are_refusals_of(saga_ids: Collection[str], left: Sequence[tuple[Write, Residual]]) -> bool:
+    """Whether effects are left, and only because these sagas' undos have refused, or wait behind one that has."""
+    for write, residual in left:
+        is_refused_or_waiting = write.was_refused or residual.status is ResidualStatus.WAITING
+        if write.call.saga_id not in saga_ids or not is_refused_or_waiting:
+            return False
+    return bool(left)
+
+
+def _harm_by_second(run: WatchedRun, customers: _Customers, without_second: State) -> Trial | None:
+    """Return a gap if the second customer's undos have changed a path that belongs to the first or to the third."""
+    states = customers.states
+    irreversible = run.irreversible_paths()
+    by_first = differing(states[0], states[1]) - irreversible
+    by_second = differing(states[1], states[2]) - irreversible
+    by_third = differing(states[2], states[3]) - irreversible
+
+    if (by_first & by_second) != (by_second & by_third):
+        # All three change an item of a list. Such an item has a new path after each change, so paths have no owner.
+        return None
+    # A path belongs to a customer if no other has changed it. One that both others have changed, such as a count of
+    # double rooms, follows from all bookings.
+    may_change = by_second | (by_first & by_third)
+    return _harm(run, expected=states[3], found=without_second, ignored=may_change)
+
+
+def _harm(run: WatchedRun, expected: State, found: State, ignored: Collection[str] = ()) -> Trial | None:
+    """Return the gap of the run with other customers, if its undos have left another state than expected."""
+    harmed = differing(expected, found).difference(ignored, run.irreversible_paths())
+    if not harmed:
+        return None
+
+    writes = run.injector.writes
+    fixes = [_FIXES["others"].format(write.tool.name) for write in writes if write.undo_changed & harmed]
+    fixes += [_FIXES["undo"].format(write.tool.name) for write in writes if write.changed & harmed]
+    fix = fixes[0] if fixes else _FIXES["outside"]
+    remains = describe_changes(harmed, expected, found)
+    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+
+
+def _fault_points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
     """Yield the write's description and a ``FaultPoint`` for each fault that can happen at each write."""
-    for _, of_saga in groupby(enumerate(writes, start=1), lambda numbered: numbered[1].call.saga_id):
-        pivoted = False
-        for number, write in of_saga:
+    number = 0
+    for _, writes_of_saga in groupby(writes, key=lambda write: write.call.saga_id):
+        is_after_pivot = False
+        for write in writes_of_saga:
+            number += 1
             step = f"{number} {describe_call(write.tool.name, write.args)}"
-            faults = [Fault.REFUSAL] if pivoted and not write.is_irreversible else FAULTS_AT_A_WRITE
-            for fault in filter(write.can_have, faults):
-                yield step, FaultPoint(fault, write.tool.name, write.earlier)
-            pivoted |= write.is_irreversible
-
-
-def _cut(text: str, length: int) -> str:
-    return text if len(text) <= length else f"{text[: length - 1]}…"
+            # Nothing is undone after a saga's pivot, so one refusal is enough to show the gap there.
+            faults = [Fault.REFUSAL] if is_after_pivot and not write.is_irreversible else FAULTS_AT_A_WRITE
+            for fault in faults:
+                if write.can_have(fault):
+                    yield step, FaultPoint(fault, write.tool.name, write.earlier)
+            if write.is_irreversible:
+                is_after_pivot = True
 
 
 def _as_input(message: object) -> RunInput:
+    """Convert one of the messages of ``check`` to the input of a run."""
     if isinstance(message, str):
+        # A text is the answer if the graph is interrupted, and a new message otherwise.
         return RunInput(state={"messages": [{"role": "user", "content": message}]}, resume=(message,))
+    # Without validation, since the input may be no JSON value, as a ``Command`` is not.
     return RunInput.model_construct(state=cast("Any", message))

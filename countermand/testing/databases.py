@@ -14,9 +14,12 @@ async def database_rows(database: Database) -> dict[str, object]:
 
 def _all_rows(rows: Rows) -> dict[str, object]:
     names = set(inspect(rows.connection).get_table_names()) - BOOKKEEPING.tables.keys()
-    keys = {name: [column.name for column in rows.table(name).primary_key] for name in sorted(names)}
-    return {
-        f"{name} {', '.join(str(row[column]) for column in key or row)}": row
-        for name, key in keys.items()
-        for row in rows.find(name)
-    }
+    found: dict[str, object] = {}
+    for name in sorted(names):
+        primary_key = [column.name for column in rows.table(name).primary_key]
+        for row in rows.find(name):
+            # In a table without a primary key, all columns together identify a row.
+            key_columns = primary_key or list(row)
+            key = ", ".join(str(row[column]) for column in key_columns)
+            found[f"{name} {key}"] = row
+    return found

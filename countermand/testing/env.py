@@ -77,7 +77,8 @@ class SagaEnv:
 
     async def run_plan(self, *steps: Steps) -> SagaReport:
         """Run the steps as ``start_plan`` does, and return the saga's report, even after a rollback."""
-        return await (await self.start_plan(*steps)).result()
+        handle = await self.start_plan(*steps)
+        return await handle.result()
 
     def serve(self, graph: Graph | None = None) -> ServedGraph:
         """Let the environment's worker run a graph, and return its description for a conversation or a batch.
@@ -91,7 +92,7 @@ class SagaEnv:
         else:
             served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, pack)
             plugin_of(self.client).graphs.add(served.name, HostedGraph(graph))
-        # A test has too few runs to take all the slots of its one worker.
+        # The runs need no queue of their own: a test has too few of them to take all the slots of its one worker.
         return served.model_copy(update={"run_queue": self.task_queue})
 
     async def start_turn(
@@ -152,7 +153,8 @@ class Talk:
             confirmed: Confirm the request in advance, as ``chat --yes`` does.
             idempotency_key: A message that is sent again with the same key runs only once.
         """
-        return await self.chat.result(await self.begin(text, confirmed=confirmed, idempotency_key=idempotency_key))
+        ticket = await self.begin(text, confirmed=confirmed, idempotency_key=idempotency_key)
+        return await self.chat.result(ticket)
 
     async def begin(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnTicket:
         """Send a message as ``say`` does, but return a ticket instead of waiting for the result."""
@@ -200,6 +202,8 @@ def _replay_plugin(client: Client) -> CountermandPlugin:
 
 
 async def _replay(histories: Sequence[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:
+    """Replay histories with the current workflow code. Raises ``AssertionError`` for the first that fails."""
+
     async def each() -> AsyncIterator[WorkflowHistory]:
         for history in histories:
             yield history

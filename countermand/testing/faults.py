@@ -1,4 +1,10 @@
-"""Injects the faults of ``check`` and of replays into steps, and reads the providers' state before and after each."""
+"""Injects the faults of ``check`` and of replays into steps, and reads the providers' state before and after each.
+
+The tools really run, and the fault is staged around them. For a lost answer at ``book``, the injector lets the call
+reach the provider, sees that the state has gained the path ``rows 41``, and fails the activity instead of returning
+its result. The saga rolls back without that result. If ``rows 41`` is still there at the end, the injector's notes
+show that ``book`` has made it and that its undo has missed it.
+"""
 
 import asyncio
 import contextvars
@@ -8,6 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from pydantic import JsonValue
@@ -32,6 +39,9 @@ T = TypeVar("T")
 
 State = dict[str, JsonValue]
 """The providers' state, flattened to a mapping from paths to values."""
+
+_RunActivity = Callable[[], Awaitable[object]]
+"""Runs the intercepted activity, and so the tool's real code. It may be called more than once."""
 
 _INJECTED = "an injected fault"
 
@@ -67,6 +77,9 @@ class Fault(StrEnum):
 _OF_WHOLE_RUNS = {Fault.NONE, Fault.EDITED_MEANWHILE, Fault.OTHER_CUSTOMERS}
 FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in _OF_WHOLE_RUNS)
 
+_WITHOUT_ANSWER = {Fault.LOST_ANSWER, Fault.LATE_REQUEST}
+"""The faults in which the saga gets no answer to a call."""
+
 
 class FaultPoint(NamedTuple):
     """Where to inject a fault: at the call of ``tool`` that comes after ``earlier`` other calls of that tool."""
@@ -81,7 +94,9 @@ class Write:
     """A call with an effect, as one run has made it.
 
     Attributes:
+        earlier: The number of earlier writes of the same tool in this run.
         context: The activity's context variables, in which the tool's functions find their connections.
+        result: What the tool has returned, even if a fault hid that from the saga.
         changed: The paths of the state that its call has changed.
         undo_changed: The paths that its undos have changed.
         was_undone: Whether one of its undos has returned.
@@ -113,7 +128,10 @@ class Write:
         if fault is Fault.REFUSAL:
             # A queued call is sent after the commit, when a refusal can undo nothing.
             return not (self.is_irreversible and self.tool.outbox)
-        return fault is Fault.LOST_ANSWER or not self.is_irreversible
+        if fault is Fault.LOST_ANSWER:
+            return True
+        # The other faults test an undo.
+        return not self.is_irreversible
 
     @property
     def undo_call(self) -> StepContext:
@@ -123,6 +141,12 @@ class Write:
 
 class FaultInjector(ToolInterceptor):
     """Injects one fault, and notes all writes.
+
+    Args:
+        point: The fault, and the write that gets it.
+        activities: Returns the application's activities, which exist only once it has connected.
+        read_state: Reads the providers' state. Without it, the tools' ``list_effects`` and probes are asked.
+        stop_model: Discards the model's remaining answers.
 
     Attributes:
         target: The write into which the fault was injected; None until then.
@@ -139,194 +163,289 @@ class FaultInjector(ToolInterceptor):
         stop_model: Callable[[], None],
     ) -> None:
         super().__init__()
-        self.point, self._activities, self._read_state, self._stop_model = point, activities, read_state, stop_model
+        self.point = point
         self.writes: list[Write] = []
         self.target: Write | None = None
         self.doubled: list[str] = []
         self.accepts_stale = False
         self.unknown_elsewhere: list[str] = []
-        self._kept: list[Callable[[], None]] = []
+        self._activities = activities
+        self._read_state = read_state
+        self._stop_model = stop_model
+        self._restorers: list[Callable[[], None]] = []
         self._early_undo: asyncio.Task[object] | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._worker_loop: asyncio.AbstractEventLoop | None = None
 
     async def state(self) -> State:
         """Read the providers' state with the user's function, or else from the tools' ``list_effects`` and probes."""
         if self._read_state is not None:
-            return _by_path(to_jsonable_python(await self._read_state(), fallback=_fields_of, bytes_mode="base64"))
+            state = to_jsonable_python(await self._read_state(), fallback=_fields_of, bytes_mode="base64")
+            return _by_path(state)
         found: State = {}
-        for write in [*self.writes]:
-            found |= await self._within(write, _effects_of(write))
+        # A copy, since a parallel call may add a write meanwhile.
+        for write in list(self.writes):
+            found.update(await self._run_on_worker(write, _effects_of(write)))
         return found
 
-    def keep_tools(self) -> None:
+    def restore_tools(self) -> None:
         """Restore the sagas' tools and undo contexts, which the process drops after a commit or a simulated kill."""
-        for restore in self._kept:
+        for restore in self._restorers:
             restore()
 
     async def clean_up(self) -> None:
         """Undo the writes that the saga did not undo, using the real results that the fault hid from the saga."""
         for write in reversed(self.writes):
-            if write.tool.undo and write.result is not None and not write.was_undone:
-                tool = write.tool
-                # The report has the gap already, and a failure here only leaves its effect in place.
-                with suppress(Exception):
-                    given = load_recorded(tool.args, write.args), load_recorded(tool.result, write.result)
-                    await self._within(write, write.tool.undo(write.undo_call, *given))
+            tool = write.tool
+            if not tool.undo or write.result is None or write.was_undone:
+                continue
+            # The report has the gap already, and a failure here only leaves its effect in place.
+            with suppress(Exception):
+                args = load_recorded(tool.args, write.args)
+                result = load_recorded(tool.result, write.result)
+                await self._run_on_worker(write, tool.undo(write.undo_call, args, result))
 
     @override
     async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
-        info, run = activity.info(), super().around
-        if (step := STEP_ID.match(info.activity_id)) and step["undo"]:
-            return await self._undo(input_of(given, UndoInput), lambda: run(given, inner))
-        if step and (write := self._write_of(input_of(given, StepInput))):
-            return await self._call(write, lambda: run(given, inner))
-        target, is_lost = self.target, self.point.fault in {Fault.LOST_ANSWER, Fault.LATE_REQUEST}
-        if target and is_lost and not target.is_irreversible and info.activity_type == f"{target.tool.name}.probe":
+        run = partial(super().around, given, inner)
+        step_id = STEP_ID.match(activity.info().activity_id)
+        if step_id and step_id["undo"]:
+            return await self._undo(input_of(given, UndoInput), run)
+        if step_id:
+            write = self._note_write(input_of(given, StepInput))
+            if write:
+                return await self._call(write, run)
+        if self._is_probe_of_unanswered_call():
             # If the probe found the call, the step would succeed and nothing would be rolled back.
             raise failure(_INJECTED)
-        return await run(given, inner)
+        return await run()
 
-    def _write_of(self, step: StepInput) -> Write | None:
-        activities, saga_id = self._activities(), step.call.saga_id
+    def _is_probe_of_unanswered_call(self) -> bool:
+        """Whether the running activity is the probe of a compensable target whose answer the fault has withheld."""
+        if self.target is None or self.target.is_irreversible:
+            return False
+        is_probe = activity.info().activity_type == f"{self.target.tool.name}.probe"
+        return is_probe and self.point.fault in _WITHOUT_ANSWER
+
+    def _note_write(self, step: StepInput) -> Write | None:
+        """Return the ``Write`` of a step, which its first attempt creates; None for a read or an unknown tool."""
+        activities = self._activities()
+        saga_id = step.call.saga_id
         tool = activities.tool_for(saga_id, activity.info().activity_type)
         if tool is None or tool.effect is Effect.READ:
             return None
+        # This sets the context variables that the write keeps, for the probes and undos that the injector runs itself.
         activities.enter_application()
         if known := self._find(step.call):
             return known
-        self._loop, earlier = asyncio.get_running_loop(), sum(write.tool.name == tool.name for write in self.writes)
-        call = step.call.model_copy(update={"snapshot": step.snapshot})
-        self.writes.append(Write(tool, call, step.args, earlier, contextvars.copy_context()))
-        tools, contexts = activities.used.get(saga_id, {}), activities.contexts.get(saga_id, {})
-        self._kept.append(lambda: activities.used.update({saga_id: tools}))
-        self._kept.append(lambda: activities.contexts.update({saga_id: contexts}))
-        return self.writes[-1]
+
+        self._worker_loop = asyncio.get_running_loop()
+        write = Write(
+            tool=tool,
+            call=step.call.model_copy(update={"snapshot": step.snapshot}),
+            args=step.args,
+            earlier=sum(other.tool.name == tool.name for other in self.writes),
+            context=contextvars.copy_context(),
+        )
+        self.writes.append(write)
+
+        # For ``restore_tools``.
+        tools = activities.used.get(saga_id, {})
+        contexts = activities.contexts.get(saga_id, {})
+        self._restorers.append(lambda: activities.used.update({saga_id: tools}))
+        self._restorers.append(lambda: activities.contexts.update({saga_id: contexts}))
+        return write
 
     def _find(self, call: StepContext) -> Write | None:
         return next((write for write in self.writes if write.call.step_key == call.step_key), None)
 
-    async def _deliver_answered(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
-        """Deliver the target's call, and then any request that the fault adds to it."""
-        # Only this snapshot still has the version from before the call.
-        before = write.call
-        output = await self._deliver(write, run, write.changed)
-        write_stale = write.tool.tracking and write.tool.tracking.write_stale
-        if self.point.fault is Fault.STALE_VERSION and write_stale:
-            async with heartbeats():
-                self.accepts_stale = not await write_stale(before, load_recorded(write.tool.args, write.args))
-        if self.point.fault is Fault.REPEATED_REQUEST:
-            await self._deliver_again(write, run)
-        return output
+    # Calls.
 
-    async def _call(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
-        fault = self.point.fault
-        if self.target or (write.tool.name, write.earlier) != self.point[1:] or not write.can_have(fault):
+    async def _call(self, write: Write, run: _RunActivity) -> object:
+        """Run an attempt at a write, with the fault if this is the write that ``point`` names."""
+        if not self._is_due_at(write):
             return await self._deliver(write, run, write.changed)
-        self.target, saga = write, activity.client().get_workflow_handle(write.call.saga_id)
+
+        self.target = write
+        fault = self.point.fault
+        saga = activity.client().get_workflow_handle(write.call.saga_id)
+        # After an irreversible effect a saga only goes forward, so its conversation has to continue.
         if fault is Fault.REFUSAL or not write.is_irreversible:
             self._stop_model()
+
         if fault is Fault.REFUSAL:
             await saga.cancel(reason=_INJECTED)
             # A saga that gets the cancel and the refusal in one workflow task takes the call's outcome for unknown.
             # Any query is answered only after the saga has handled the cancel.
             await saga.query(METADATA_QUERY)
             raise failure(_INJECTED, REFUSED)
+
         if fault is Fault.LATE_REQUEST:
-            # For the provider, an undo that is sent early is the same as a call that arrives late.
-            undo = UndoInput(
-                tool=write.tool.name, call=write.undo_call, args=write.args, result=None, snapshot=write.call.snapshot
-            )
-            self._early_undo = asyncio.create_task(activities_of([write.tool])[write.tool.undo_name or ""](undo))
-            await asyncio.wait([self._early_undo])
-        if fault in {Fault.LOST_ANSWER, Fault.LATE_REQUEST}:
-            with suppress(Exception):  # An error is lost like any other answer.
-                await self._deliver(write, run, write.changed)
-            if handoff := self._activities().handoffs.get(write.call.request or ""):
-                # An application hands in a result that only Temporal has missed. A lost answer never reaches it.
-                handoff.only_evidence = None
+            await self._undo_before_call(write)
+        if fault in _WITHOUT_ANSWER:
+            await self._deliver_and_lose_answer(write, run)
+            # A retry could succeed, and then no undo would be tested. An irreversible call has no undo to test.
             raise failure(_INJECTED, final=not write.is_irreversible)
-        output = await self._deliver_answered(write, run)
+
+        output = await self._deliver_with_extra_request(write, run)
         if fault is Fault.KILL:
-            self._forget(write.call.saga_id)
+            self._simulate_kill(write.call.saga_id)
         if not write.is_irreversible:
+            # The call has succeeded, so only a cancel makes the saga run its undos.
             await saga.cancel(reason=_INJECTED)
         return output
 
-    async def _deliver(self, write: Write, run: Callable[[], Awaitable[object]], changed: set[str]) -> object:
-        async with self._noting(changed):
+    def _is_due_at(self, write: Write) -> bool:
+        """Whether this write gets the fault now. The fault is injected once, so a retry of the target gets none."""
+        if self.target is not None:
+            return False
+        is_named = write.tool.name == self.point.tool and write.earlier == self.point.earlier
+        return is_named and write.can_have(self.point.fault)
+
+    async def _deliver(self, write: Write, run: _RunActivity, changed: set[str]) -> object:
+        """Let a call reach its provider. Keep its result in ``write``, and add the paths it changes to ``changed``."""
+        async with self._noting_changes(changed):
             output = cast("StepOutput", await run())
         write.result = output.result or write.result
         write.call = write.call.model_copy(update={"snapshot": output.snapshot or write.call.snapshot})
         return output
 
-    async def _deliver_again(self, write: Write, run: Callable[[], Awaitable[object]]) -> None:
-        first, changed = write.result, set[str]()
-        with suppress(Exception):  # A provider may reject a key that it knows.
-            await self._deliver(write, run, changed)
-        self.doubled = sorted(changed)
-        if not (changed or (self._read_state and write.changed)) and write.result != first:
-            # A probe finds only one effect, and a state may show none.
-            self.doubled = [f"a second result: {json.dumps(write.result)}"]
-        write.changed, write.result = write.changed | changed, first
+    async def _undo_before_call(self, write: Write) -> None:
+        """Stage a late request. For the provider, an undo that is sent early is the same as a call that is late."""
+        undo_input = UndoInput(
+            tool=write.tool.name, call=write.undo_call, args=write.args, result=None, snapshot=write.call.snapshot
+        )
+        undo = activities_of([write.tool])[write.tool.undo_name or ""]
+        # The task keeps the undo's result or error until the saga asks for this undo; see ``_undo``.
+        self._early_undo = asyncio.create_task(undo(undo_input))
+        await asyncio.wait([self._early_undo])
 
-    def _forget(self, saga_id: str) -> None:
+    async def _deliver_and_lose_answer(self, write: Write, run: _RunActivity) -> None:
+        with suppress(Exception):  # An error is lost like any other answer.
+            await self._deliver(write, run, write.changed)
+        if handoff := self._activities().handoffs.get(write.call.request or ""):
+            # The application would hand in a result that only Temporal has missed. But this answer is meant to be lost
+            # on its way from the provider, so the application must not have it either.
+            handoff.only_evidence = None
+
+    async def _deliver_with_extra_request(self, write: Write, run: _RunActivity) -> object:
+        """Deliver the target's call, and then the stale or repeated request, if the fault is one of these."""
+        # ``_deliver`` replaces the snapshot, so only this context still has the version from before the call.
+        call_with_old_version = write.call
+        output = await self._deliver(write, run, write.changed)
+
+        tracking = write.tool.tracking
+        if self.point.fault is Fault.STALE_VERSION and tracking and tracking.write_stale:
+            async with heartbeats():
+                args = load_recorded(write.tool.args, write.args)
+                was_rejected = await tracking.write_stale(call_with_old_version, args)
+                self.accepts_stale = not was_rejected
+        if self.point.fault is Fault.REPEATED_REQUEST:
+            await self._deliver_again(write, run)
+        return output
+
+    async def _deliver_again(self, write: Write, run: _RunActivity) -> None:
+        """Repeat a call with the same key, and note in ``doubled`` any sign of a second effect."""
+        first_result = write.result
+        changed_again: set[str] = set()
+        with suppress(Exception):  # A provider may reject a key that it knows.
+            await self._deliver(write, run, changed_again)
+        self.doubled = sorted(changed_again)
+
+        # A probe finds only one effect, and the user's state may not show this tool's effects at all. A result that
+        # differs, such as a new id, is then the only sign of a second effect.
+        state_shows_effects = self._read_state is not None and bool(write.changed)
+        if not changed_again and not state_shows_effects and write.result != first_result:
+            self.doubled = [f"a second result: {json.dumps(write.result)}"]
+
+        write.changed = write.changed | changed_again
+        write.result = first_result
+
+    def _simulate_kill(self, saga_id: str) -> None:
+        """Drop what only this process has of a saga, so that its undos get what another process would have."""
         activities = self._activities()
         activities.drop_saga(saga_id)
-        own = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
-        self.unknown_elsewhere = [name for name in own if activities.known.find(name) is None]
+        to_undo = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
+        self.unknown_elsewhere = [name for name in to_undo if activities.known.find(name) is None]
         if self.unknown_elsewhere:
-            self.keep_tools()
+            # The gap is found. Without these tools, the rollback could not finish.
+            self.restore_tools()
 
-    async def _undo(self, step: UndoInput, run: Callable[[], Awaitable[object]]) -> object:
-        if (write := self._find(step.call)) is None:
+    # Undos.
+
+    async def _undo(self, step: UndoInput, run: _RunActivity) -> object:
+        """Run an attempt at an undo, and note what it changes. Lose its first answer if that is the fault."""
+        write = self._find(step.call)
+        if write is None:
             return await run()
-        if write is self.target and self._early_undo and step.check is None:
+
+        is_watch_check = step.check is not None
+        if write is self.target and self._early_undo and not is_watch_check:
+            # This undo has already run, before its call. Only the check of a watch may really run, and find the call.
             if error := self._early_undo.exception():
                 raise failure(getattr(error, "message", repr(error)))
             return self._early_undo.result()
+
         try:
-            async with self._noting(write.undo_changed):
+            async with self._noting_changes(write.undo_changed):
                 output = await run()
         except ApplicationError as error:
             write.was_refused = error.type in {REFUSED, CONFLICT} and not write.undo_changed
             raise
-        is_first, write.was_undone = not write.was_undone, True
-        if write is self.target and self.point.fault is Fault.FAILING_UNDO and is_first:
+
+        is_first_success = not write.was_undone
+        write.was_undone = True
+        if write is self.target and self.point.fault is Fault.FAILING_UNDO and is_first_success:
             raise failure(_INJECTED, final=False)
         return output
 
     @asynccontextmanager
-    async def _noting(self, changed: set[str]) -> AsyncGenerator[None]:
+    async def _noting_changes(self, changed: set[str]) -> AsyncGenerator[None]:
+        """Add to ``changed`` the paths of the state that change during the block, even if the block raises."""
         async with heartbeats():
             before = await self.state()
             try:
                 yield
             finally:
-                changed |= differing(before, await self.state())
+                changed.update(differing(before, await self.state()))
 
-    async def _within(self, write: Write, work: Awaitable[T]) -> T:
-        """Run a tool's function as its activity did: on the application's worker, and in the same context."""
-        loop, coroutine = cast("asyncio.AbstractEventLoop", self._loop), cast("Coroutine[None, None, T]", work)
-        return await asyncio.wrap_future(write.context.copy().run(asyncio.run_coroutine_threadsafe, coroutine, loop))
+    async def _run_on_worker(self, write: Write, work: Awaitable[T]) -> T:
+        """Run a tool's function as its activity did: on the worker's event loop, and in the same context."""
+        loop = cast("asyncio.AbstractEventLoop", self._worker_loop)
+        coroutine = cast("Coroutine[None, None, T]", work)
+        # The new task inherits the context in which it is scheduled.
+        running = write.context.copy().run(asyncio.run_coroutine_threadsafe, coroutine, loop)
+        return await asyncio.wrap_future(running)
 
 
 def differing(before: State, after: State) -> set[str]:
-    """The paths whose values differ."""
-    return {path for path in before.keys() | after.keys() if before.get(path, ...) != after.get(path, ...)}
+    """Return the paths whose values differ. A missing path differs from any value, including None."""
+    missing = object()
+    return {path for path in before.keys() | after.keys() if before.get(path, missing) != after.get(path, missing)}
 
 
 async def _effects_of(write: Write) -> State:
-    tool, key = write.tool, write.call.step_key
+    """Ask a write's tool for the effects that have this step's key. This is the state if the user has passed none."""
+    tool = write.tool
+    key = write.call.step_key
     if tool.monitoring.list_effects is not None:
-        listed = (effect for effect in await tool.monitoring.list_effects() if effect.status is EffectStatus.IN_EFFECT)
-        return {f"{effect.kind} {effect.id}": "in effect" for effect in listed if effect.key.startswith(key)}
+        found: State = {}
+        for effect in await tool.monitoring.list_effects():
+            if effect.status is EffectStatus.IN_EFFECT and effect.key.startswith(key):
+                found[f"{effect.kind} {effect.id}"] = "in effect"
+        return found
+
+    if tool.probe is None:
+        return {}
     try:
-        answer = tool.probe and (await tool.probe(write.call, load_recorded(tool.args, write.args))).answer
+        probed = await tool.probe(write.call, load_recorded(tool.args, write.args))
+        answer = probed.answer
     except StillPending:
         answer = ProbeAnswer.LANDED
     except Exception as error:  # noqa: BLE001 - the effect is then not known to be gone
         answer = f"unknown ({error})"
-    return {} if answer in {None, ProbeAnswer.NOT_LANDED} else {f"{tool.name} {key}": str(answer)}
+    if answer == ProbeAnswer.NOT_LANDED:
+        return {}
+    return {f"{tool.name} {key}": str(answer)}
 
 
 def _fields_of(value: object) -> object:
@@ -336,9 +455,15 @@ def _fields_of(value: object) -> object:
 
 
 def _by_path(value: JsonValue, path: str = "") -> State:
-    """Flatten a JSON value to paths and leaves. List items become counts, so that their order does not matter."""
+    """Flatten a JSON value to paths and leaves. List items become counts, so that their order does not matter.
+
+    ``{"seats": 9, "rows": ["a", "a"]}`` becomes ``{"seats": 9, 'the count of rows "a"': 2}``.
+    """
     if isinstance(value, dict):
-        return {at: leaf for name, inner in value.items() for at, leaf in _by_path(inner, f"{path} {name}").items()}
+        leaves: State = {}
+        for name, inner in value.items():
+            leaves.update(_by_path(inner, f"{path} {name}"))
+        return leaves
     if isinstance(value, list):
         items = Counter(json.dumps(item, ensure_ascii=False, sort_keys=True) for item in value)
         return {f"the count of{path} {item}": count for item, count in items.items()}

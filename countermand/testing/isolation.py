@@ -31,7 +31,7 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         with isolated(sagas):
             agent.invoke({"messages": ["A flight to Oslo"]})
     """
-    own = sagas.settings
+    original = sagas.settings
     host, namespace = new_namespace()
     sagas.close()
     with ExitStack() as stack:
@@ -42,23 +42,26 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         if os.environ.get(TEST_FOLDER):
             stack.enter_context(_variable(TEST_FOLDER, str(folder)))
         stack.enter_context(_variable(KEY_VARIABLE, (folder / KEY_FILE).read_text("utf-8")))
+
         # Unlike the constructor, this reads no variables, which may name production's servers.
         sagas.settings = Settings.model_construct(
-            **own.model_dump(include={*OF_BEHAVIOUR}),
+            **original.model_dump(include={*OF_BEHAVIOUR}),
             temporal_host=host,
             test_server=True,
             namespace=namespace,
-            redis_url="redis://127.0.0.1:1",
+            redis_url="redis://127.0.0.1:1",  # Nothing listens there.
             state_folder=folder,
         )
-        stack.callback(setattr, sagas, "settings", own)
+        stack.callback(setattr, sagas, "settings", original)
         stack.callback(sagas.close)
         yield sagas
 
 
 @contextmanager
 def _variable(name: str, value: str) -> Generator[None]:
-    before, os.environ[name] = os.environ.get(name), value
+    """Set an environment variable for the duration of a block."""
+    before = os.environ.get(name)
+    os.environ[name] = value
     try:
         yield
     finally:

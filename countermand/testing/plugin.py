@@ -87,19 +87,34 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
 
     The file may import the object, a graph that it has wrapped, or a module with one of these.
     """
-    from countermand.agents.graphs.wrap import wrapping_of
     from countermand.application.client import Countermand
     from countermand.testing.isolation import isolated
 
-    values: list[object] = [*vars(cast("Any", request).module).values()]
-    modules: list[dict[str, object]] = [value.__dict__ for value in values if isinstance(value, ModuleType)]
-    values += [inner for module in modules for inner in module.values()]
-    values += [wrapping.application for wrapping in map(wrapping_of, values) if wrapping]
-    found = {value for value in values if isinstance(value, Countermand)}
-    if len(found) > 1:
+    imported = _applications_imported_by(cast("Any", request).module)
+    if len(imported) > 1:
         pytest.fail("this file imports several Countermand objects: choose one, 'with isolated(...):'", pytrace=False)
-    with isolated(found.pop() if found else Countermand(request.getfixturevalue("toolset"))) as application:
+    application = imported.pop() if imported else Countermand(request.getfixturevalue("toolset"))
+    with isolated(application):
         yield application
+
+
+def _applications_imported_by(test_module: ModuleType) -> "set[Countermand]":
+    """Find the ``Countermand`` objects and the wrapped graphs in a test's module, and in the modules it imports."""
+    from countermand.agents.graphs.wrap import wrapping_of
+    from countermand.application.client import Countermand
+
+    values: list[object] = list(vars(test_module).values())
+    modules = [value for value in values if isinstance(value, ModuleType)]
+    for module in modules:
+        values.extend(vars(module).values())
+
+    applications: set[Countermand] = set()
+    for value in values:
+        wrapping = wrapping_of(value)
+        candidate = wrapping.application if wrapping else value
+        if isinstance(candidate, Countermand):
+            applications.add(candidate)
+    return applications
 
 
 @pytest.fixture
@@ -124,7 +139,8 @@ def saga_env(request: pytest.FixtureRequest, _offline_models: None) -> "SagaEnv"
     if not request.config.pluginmanager.has_plugin("asyncio"):
         pytest.fail("saga_env needs an async test: mark it 'anyio', or install pytest-asyncio", pytrace=False)
     marker = cast("pytest.Item", request.node).get_closest_marker("asyncio")
-    scope = (marker and marker.kwargs.get("loop_scope")) or request.config.getini("asyncio_default_test_loop_scope")
+    marked_scope = marker.kwargs.get("loop_scope") if marker else None
+    scope = marked_scope or request.config.getini("asyncio_default_test_loop_scope")
     return request.getfixturevalue(f"_{scope}_env")
 
 
@@ -153,7 +169,9 @@ _anyio_env = pytest.fixture(_new_env())
 with suppress(ImportError):
     import pytest_asyncio
 
-    _function_env, _class_env, _module_env, _package_env, _session_env = (
-        pytest_asyncio.fixture(_new_env(), loop_scope=scope)
-        for scope in ("function", "class", "module", "package", "session")
-    )
+    # ``saga_env`` chooses one of these by its name.
+    _function_env = pytest_asyncio.fixture(_new_env(), loop_scope="function")
+    _class_env = pytest_asyncio.fixture(_new_env(), loop_scope="class")
+    _module_env = pytest_asyncio.fixture(_new_env(), loop_scope="module")
+    _package_env = pytest_asyncio.fixture(_new_env(), loop_scope="package")
+    _session_env = pytest_asyncio.fixture(_new_env(), loop_scope="session")

@@ -1,4 +1,12 @@
-"""Pairs the ids and times in a recording with those that tools generate now, so that recorded answers stay usable."""
+"""Pairs the ids and times in a recording with those that tools generate now, so that recorded answers stay usable.
+
+In the recorded run, ``order`` returned ``{"order_id": 41, "price": 100}``, and the model called ``pay(order_id=41)``.
+Now the tool returns ``{"order_id": 42, "price": 100}``. ``learn`` compares the two results token by token, and finds
+that 41 has become 42. ``apply`` then turns the recorded call into ``pay(order_id=42)``.
+
+Not every difference is a generated value: a price of 120 would be a real change, and ``learn`` would report that the
+results differ. Results have no schema here, so the two are told apart by a value's form and by the words around it.
+"""
 
 import json
 import re
@@ -11,8 +19,18 @@ from pydantic import JsonValue
 from countermand.saga.model.types import JsonObject
 
 _TOKEN = re.compile(r"""([^\s"'`\\,;()\[\]{}<>#=*?&!:][^\s"'`\\,;()\[\]{}<>#=*?&!]*(?<![.:]))""")
+"""A word, a number or an id. It may contain dots and colons, as a time does, but does not end with one.
+
+``split`` returns separators and tokens in turn: ``"id: 41"`` becomes ``["", "id", ": ", "41", ""]``.
+"""
+
 _AFTER_KEY = re.compile(r"""["'\\]* ?[:=]""")
+"""The separator that makes the token before it a key, as in ``"id": 41`` or ``id=41``."""
+
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+"""A word within a name in snake case or camel case."""
+
+_JSON_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?")
 _MONEY = re.compile(r"[$€£¥].*|-?\d{1,8}\.\d\d")
 
 
@@ -28,8 +46,12 @@ _FACTS = _words(
 """Words that mark an adjacent value as a quantity or an outcome, which must not change between runs."""
 
 _GENERATED = _words("at created date expires id ids ref reference slug time timestamp token updated uuid")
+"""Words that mark an adjacent value as one that a provider generates."""
+
 _CODES = _words("code confirmation key locator no number pnr")
 """Words that may label either a generated code or a plain word, as in ``"code": "declined"``."""
+
+_ID_WORDS = _GENERATED | _CODES
 
 _SHORT = 2
 """A value of this length may be equal to another by chance."""
@@ -43,11 +65,17 @@ class _Token(NamedTuple):
 
 
 class _Pair(NamedTuple):
-    """The current replacement for a recorded value, with the words in its key and in its tool's name."""
+    """What a recorded value has become in the current run.
+
+    Attributes:
+        current: The value now.
+        words: The words around the value, such as ``order`` and ``id``.
+        tool_words: The words in the name of the tool that has returned the value.
+    """
 
     current: str
     words: frozenset[str]
-    tool: frozenset[str]
+    tool_words: frozenset[str]
 
 
 class Replacements:
@@ -58,77 +86,134 @@ class Replacements:
     """
 
     def __init__(self, volatile: str = "") -> None:
-        self._volatile = re.compile(volatile or r"(?!)")
+        self._volatile = re.compile(volatile or r"(?!)")  # The default never matches.
         self._volatile_pairs: dict[str, str] = {}
         self._pairs: dict[str, list[_Pair]] = {}
+        # The values that both runs were given, such as an id in the user's message. No tool has generated these.
         self._given: set[str] = set()
 
     def learn(self, recorded: JsonValue, current: JsonValue, tool: str = "") -> bool:
         """Learn replacements from a tool's recorded and current results; return whether they otherwise match."""
-        old, new = (_TOKEN.split(text) for text in self._without_volatile(recorded, current))
-        is_same = len(old) == len(new) and old[-1] == new[-1]
-        for place, (token, now) in enumerate(zip(_tokens(old), new[1::2], strict=False)):
-            if old[2 * place] != new[2 * place]:
+        old_text, new_text = self._without_volatile(recorded, current)
+        old_parts = _TOKEN.split(old_text)
+        new_parts = _TOKEN.split(new_text)
+        is_same = len(old_parts) == len(new_parts) and old_parts[-1] == new_parts[-1]
+
+        new_values = new_parts[1::2]
+        for place, (token, new_value) in enumerate(zip(_tokens(old_parts), new_values, strict=False)):
+            separator = 2 * place
+            if old_parts[separator] != new_parts[separator]:
+                # The results have another structure from here on, so their tokens no longer correspond.
                 return False
-            if token.text == now and not (token.words & _GENERATED and token.text.isdecimal()):
-                continue
-            if token.text == now or (token.text not in self._given and _is_generated(token, now)):
-                # Rows of two tables may have the same id, of which only one has changed.
-                self._pairs.setdefault(token.text, []).append(_Pair(now, token.words, _words_of(tool)))
-            else:
+            if not self._learn_token(token, new_value, tool):
                 is_same = False
         return is_same
 
+    def _learn_token(self, token: _Token, new_value: str, tool: str) -> bool:
+        """Pair a recorded token with its current value if it is generated. Return False if it has really changed."""
+        if token.text == new_value:
+            # An unchanged numeric id is paired with itself. Rows of two tables may have the same id, of which only
+            # one has changed, and ``_choose_pair`` needs both to tell them apart.
+            is_numeric_id = bool(token.words & _GENERATED) and token.text.isdecimal()
+            if not is_numeric_id:
+                return True
+        elif token.text in self._given or not _is_generated(token, new_value):
+            return False
+        self._pairs.setdefault(token.text, []).append(_Pair(new_value, token.words, _words_of(tool)))
+        return True
+
     def is_same(self, recorded: JsonValue, current: JsonValue) -> bool:
-        """Return whether two values that are not tool results match, apart from replacements and volatile texts."""
-        old, new = self._without_volatile(recorded, current)
-        shared = {*_TOKEN.findall(old)} & {*_TOKEN.findall(new)}
-        self._given |= {text for text in shared if len(text) > _SHORT} - self._pairs.keys()
-        return new in {old, self._volatile.sub("…", _text(self.apply(recorded)))}
+        """Return whether two values that are not tool results match, apart from replacements and volatile texts.
+
+        A token that both values have, and that no tool has returned, is noted as given: it is never replaced later.
+        """
+        old_text, new_text = self._without_volatile(recorded, current)
+        shared = set(_TOKEN.findall(old_text)) & set(_TOKEN.findall(new_text))
+        self._given.update(text for text in shared if len(text) > _SHORT and text not in self._pairs)
+
+        old_text_replaced = self._volatile.sub("…", _text(self.apply(recorded)))
+        return new_text in {old_text, old_text_replaced}
 
     def in_answer(self, answer: JsonObject) -> AIMessage:
         """Return a recorded answer with its generated values replaced by the current ones. Call ids are kept."""
-        current: dict[str, Any] = {"content": "", **answer}
-        current |= {name: self.apply(answer[name]) for name in ("content", "additional_kwargs") if name in answer}
-        calls = [call | {"args": self.apply(call["args"])} for call in current.get("tool_calls", ())]
-        return AIMessage.model_validate(current | {"tool_calls": calls})
+        fields: dict[str, Any] = {"content": "", **answer}
+        for name in ("content", "additional_kwargs"):
+            if name in answer:
+                fields[name] = self.apply(answer[name])
+        fields["tool_calls"] = [call | {"args": self.apply(call["args"])} for call in fields.get("tool_calls", ())]
+        return AIMessage.model_validate(fields)
 
     def apply(self, value: JsonValue, key: str = "") -> JsonValue:
-        """Return a recorded value with its ids and times replaced by the current ones."""
+        """Return a recorded value with its ids and times replaced by the current ones. ``key`` names its field."""
         match value:
             case dict():
                 return {name: self.apply(inner, name) for name, inner in value.items()}
             case list():
                 return [self.apply(item, key) for item in value]
             case str():
-                text = self._volatile.sub(lambda found: self._volatile_pairs.get(found[0], found[0]), value)
-                parts = _TOKEN.split(text)
-                parts[1::2] = map(self._current, _tokens(parts, key))
-                return "".join(parts)
+                return self._apply_to_text(value, key)
             case int() | float() if not isinstance(value, bool):
-                text = str(self.apply(str(value), key))
-                return json.loads(text) if re.fullmatch(r"-?(0|[1-9]\d*)(\.\d+)?", text) else value
+                replaced = self._apply_to_text(str(value), key)
+                return json.loads(replaced) if _JSON_NUMBER.fullmatch(replaced) else value
             case _:
                 return value
 
-    def _current(self, token: _Token) -> str:
+    def _apply_to_text(self, text: str, key: str) -> str:
+        text = self._volatile.sub(lambda found: self._volatile_pairs.get(found[0], found[0]), text)
+        parts = _TOKEN.split(text)
+        parts[1::2] = [self._current_value(token) for token in _tokens(parts, key)]
+        return "".join(parts)
+
+    def _current_value(self, token: _Token) -> str:
+        """Return what a recorded token has become; the token's own text if it has no replacement."""
         pairs = self._pairs.get(token.text)
-        if not pairs or not token.text.isdecimal():
-            return pairs[-1].current if pairs else token.text
-        kind = token.words - _GENERATED - _CODES
-        named = [pair for pair in pairs if (pair.words | pair.tool) & kind]
-        if not named and len(token.text) <= _SHORT:
-            # A product's id may equal an order's, and a digit is more often a quantity than an id.
-            has_id_name = bool(token.words & (_GENERATED | _CODES))
-            others = [pair for pair in pairs if not (has_id_name and kind and pair.words - _GENERATED - _CODES)]
-            pairs = others if has_id_name or len(token.text) > 1 else []
-        return (named or pairs)[-1].current if pairs and not token.words & _FACTS else token.text
+        if not pairs:
+            return token.text
+        if not token.text.isdecimal():
+            return pairs[-1].current
+        pair = _choose_pair(token, pairs)
+        return pair.current if pair else token.text
 
     def _without_volatile(self, recorded: JsonValue, current: JsonValue) -> tuple[str, str]:
-        old, new = _text(recorded), _text(current)
-        found = zip(self._volatile.finditer(old), self._volatile.finditer(new), strict=False)
-        self._volatile_pairs |= {then[0]: now[0] for then, now in found}
-        return self._volatile.sub("…", old), self._volatile.sub("…", new)
+        """Return both values as texts with their volatile parts blanked, and pair those parts in their order."""
+        old_text = _text(recorded)
+        new_text = _text(current)
+        for old, new in zip(self._volatile.finditer(old_text), self._volatile.finditer(new_text), strict=False):
+            self._volatile_pairs[old[0]] = new[0]
+        return self._volatile.sub("…", old_text), self._volatile.sub("…", new_text)
+
+
+def _choose_pair(number: _Token, pairs: Sequence[_Pair]) -> _Pair | None:
+    """Choose the replacement for a whole number, by the words around it; None if the number must stay.
+
+    Unlike other ids, a number may mean several things. If order 1 has become order 7, ``order_id=1`` must change, but
+    ``product_id=1`` and ``quantity=1`` must not. Of several pairs that fit, the newest is chosen.
+    """
+    if number.words & _FACTS:
+        return None
+
+    # For ``order_id``, the kind is "order".
+    kind = number.words - _ID_WORDS
+    of_same_kind = [pair for pair in pairs if kind & (pair.words | pair.tool_words)]
+    if of_same_kind:
+        return of_same_kind[-1]
+    if len(number.text) > _SHORT:
+        return pairs[-1]
+    return _choose_pair_for_short_number(number, pairs)
+
+
+def _choose_pair_for_short_number(number: _Token, pairs: Sequence[_Pair]) -> _Pair | None:
+    """Choose among pairs that are not of a short number's kind, and so may have its value only by chance."""
+    is_named_as_id = bool(number.words & _ID_WORDS)
+    if not is_named_as_id:
+        # A single digit is more often a quantity than an id.
+        return pairs[-1] if len(number.text) > 1 else None
+    if number.words <= _ID_WORDS:
+        # A plain ``id`` may be of any kind.
+        return pairs[-1]
+    # A product's id may equal an order's, so a pair that names another kind does not fit.
+    without_kind = [pair for pair in pairs if pair.words <= _ID_WORDS]
+    return without_kind[-1] if without_kind else None
 
 
 def _text(value: JsonValue) -> str:
@@ -143,29 +228,55 @@ def _text(value: JsonValue) -> str:
 
 
 def _tokens(parts: Sequence[str], key: str = "") -> Iterator[_Token]:
-    """The tokens of a split text, in which they alternate with their separators."""
+    """Yield the tokens of a text that ``_TOKEN`` has split, each with the words that say what it is.
+
+    These are the words of the last key before the token, and the words right next to it, as "Order" in "Order #41".
+    """
     for place in range(1, len(parts), 2):
-        text, before, after = parts[place], parts[place - 1], parts[place + 1]
-        neighbours = [parts[place - 2]] if place > 1 and before in {" ", " #"} else []
-        neighbours += parts[place + 2 : place + 3] if after == " " else []
-        yield _Token(text, _words_of(" ".join([key, *(word for word in neighbours if word.isalpha())])))
-        key = text if _AFTER_KEY.match(after) else key
+        text = parts[place]
+        separator_before = parts[place - 1]
+        separator_after = parts[place + 1]
+
+        neighbours: list[str] = []
+        if place > 1 and separator_before in {" ", " #"}:
+            neighbours.append(parts[place - 2])
+        if separator_after == " " and place + 2 < len(parts):
+            neighbours.append(parts[place + 2])
+        names = [key] + [neighbour for neighbour in neighbours if neighbour.isalpha()]
+        yield _Token(text, _words_of(" ".join(names)))
+
+        if _AFTER_KEY.match(separator_after):
+            key = text
 
 
 def _words_of(names: str) -> frozenset[str]:
     return frozenset(word.lower() for word in _WORD.findall(names))
 
 
-def _is_generated(token: _Token, now: str) -> bool:
-    both = (token.text, now)
-    if token.words & _FACTS and not token.words & _GENERATED:
+def _is_generated(token: _Token, new_value: str) -> bool:
+    """Guess whether a token that has changed is a generated value, such as an id, and not a real change of a result."""
+    both = (token.text, new_value)
+    is_named_as_generated = bool(token.words & _GENERATED)
+    if token.words & _FACTS and not is_named_as_generated:
         return False
     if any(_MONEY.fullmatch(text) or text.lower() in {"true", "false", "null", "none"} for text in both):
         return False
-    if all(text.isdecimal() for text in both) and not token.words & (_GENERATED | _CODES):
-        return abs(len(token.text) - len(now)) <= 1
-    if token.words & _GENERATED or any(character.isdigit() for character in token.text + now):
+    if all(text.isdecimal() for text in both) and not token.words & _ID_WORDS:
+        # A counter may go from 9 to 10, but not from 120 to 12000.
+        return abs(len(token.text) - len(new_value)) <= 1
+    if is_named_as_generated or any(character.isdigit() for character in token.text + new_value):
         return True
-    are_words = [len(_WORD.findall(text)) == 1 for text in both]
-    is_code = bool(token.words & _CODES) and len(token.text) == len(now) and not any(text.islower() for text in both)
-    return is_code or (len(token.text) == len(now) and (token.text + now).isalpha() and not any(are_words))
+    return _is_random_code(token, new_value)
+
+
+def _is_random_code(token: _Token, new_value: str) -> bool:
+    """Guess whether two values without digits are random codes. A code keeps its length, and is not like a word."""
+    both = (token.text, new_value)
+    if len(token.text) != len(new_value):
+        return False
+    if token.words & _CODES and not any(text.islower() for text in both):
+        # Such as the booking codes QWERTZ and ASDFGH, unlike the codes "approved" and "declined".
+        return True
+    has_only_letters = all(text.isalpha() for text in both)
+    has_plain_word = any(len(_WORD.findall(text)) == 1 for text in both)
+    return has_only_letters and not has_plain_word

@@ -41,7 +41,8 @@ _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
 
-FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25
+FIRST_INTERVAL = 0.01
+LONGEST_INTERVAL = 0.25
 """Seconds between two checks. The interval grows, since frequent checks would slow down the awaited work."""
 
 
@@ -62,19 +63,22 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
 
 def new_namespace() -> tuple[str, str]:
     """Create an empty namespace on this process's dev server (started on first use); return its address and name."""
-    # In a thread, since the caller's may have a running event loop.
+    name = f"test-{uuid.uuid4().hex[:12]}"
+    # ``asyncio.run`` needs a thread of its own, since the caller's thread may have a running event loop.
     with ThreadPoolExecutor(1) as thread:
-        client, name = thread.submit(_process_server).result().client, f"test-{uuid.uuid4().hex[:12]}"
+        client = thread.submit(_process_server).result().client
         thread.submit(asyncio.run, _register(client, name)).result()
     return client.service_client.config.target_host, name
 
 
 @cache
 def _process_server() -> WorkflowEnvironment:
+    """Start the one dev server that all ``isolated`` blocks of this process share."""
     return asyncio.run(_start_local([], silent_runtime()))
 
 
 async def _register(client: Client, namespace: str) -> None:
+    """Create a namespace with the retention and the search attributes that Countermand requires."""
     request = RegisterNamespaceRequest(namespace=namespace)
     request.workflow_execution_retention_period.FromTimedelta(RETENTION_AT_LEAST)
     await client.workflow_service.register_namespace(request)
@@ -134,7 +138,10 @@ _JOIN_GROUP = "import os, sys; os.setpgid(0, int(sys.argv[1])); os.execv(sys.arg
 
 @contextmanager
 def _in_servers_group(installed: Path) -> Generator[str]:
-    """A script that starts a program in ``servers_group()``, since the SDK accepts only a path."""
+    """Yield the path of a script that joins ``servers_group()`` and then becomes the installed program.
+
+    Temporal's SDK starts the server itself and accepts only a path, so there is no other way to set its process group.
+    """
     with tempfile.TemporaryDirectory() as folder:
         program = Path(folder) / installed.name
         join = shlex.join([sys.executable, "-ISc", _JOIN_GROUP, str(servers_group()), str(installed)])
@@ -157,7 +164,8 @@ async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta
         AssertionError: The deadline passed.
     """
     loop = asyncio.get_running_loop()
-    end, interval = loop.time() + within.total_seconds(), FIRST_INTERVAL
+    end = loop.time() + within.total_seconds()
+    interval = FIRST_INTERVAL
     while not await condition():
         if loop.time() > end:
             raise AssertionError(f"the condition was not met within {within.total_seconds():g} s")

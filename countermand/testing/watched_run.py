@@ -23,7 +23,13 @@ from countermand.testing.playing import final_report
 
 @dataclass
 class WatchedRun:
-    """The sagas and the providers' state of one run, in ``check`` or a replay."""
+    """The sagas and the providers' state of one run, in ``check`` or a replay.
+
+    Attributes:
+        injector: Has seen the run's writes, and reads the providers' state.
+        before: That state before the run.
+        reports: The latest report of each saga that has ended, by its id.
+    """
 
     sagas: Countermand
     client: Client
@@ -39,8 +45,9 @@ class WatchedRun:
             )
 
     async def end_sagas(self) -> list[str]:
-        """Wait for the sagas that are new, and return their ids. One that was left open is rolled back."""
-        new = [*dict.fromkeys(w.call.saga_id for w in self.injector.writes if w.call.saga_id not in self.reports)]
+        """Wait for the sagas that have no report yet, and return their ids. A saga that is open is rolled back."""
+        saga_ids = dict.fromkeys(write.call.saga_id for write in self.injector.writes)
+        new = [saga_id for saga_id in saga_ids if saga_id not in self.reports]
         for saga_id in new:
             saga = self.client.get_workflow_handle(saga_id)
             if await read_state(self.client, saga_id) is SagaState.OPEN:
@@ -52,23 +59,24 @@ class WatchedRun:
 
     async def revoke(self, saga_ids: Sequence[str]) -> None:
         """Revoke those of the sagas that have committed, the last one first."""
-        self.injector.keep_tools()
+        self.injector.restore_tools()
         for saga_id in reversed(saga_ids):
             if self.reports[saga_id].state in LASTING:
-                with suppress(NotRevocable):  # It has only irreversible steps.
+                with suppress(NotRevocable):  # The saga has only irreversible steps.
                     report = await self.sagas.arevoke(saga_id, by="test", reason="the test's run has ended")
                     self.reports[saga_id] = await self._final_report(report)
 
-    def left(self) -> list[tuple[Write, Residual]]:
-        """The effects that the sagas have left to a person, newest first."""
+    def left_to_a_person(self) -> list[tuple[Write, Residual]]:
+        """Return the writes whose effects the sagas could not resolve, each with its residual, newest first."""
         residuals = {residual.key: residual for report in self.reports.values() for residual in report.residuals}
-        return [
-            (write, residual)
-            for write in reversed(self.injector.writes)
-            if (residual := residuals.get(write.call.step_key)) and not _is_expected(write, residual)
-        ]
+        left: list[tuple[Write, Residual]] = []
+        for write in reversed(self.injector.writes):
+            residual = residuals.get(write.call.step_key)
+            if residual and not _is_expected(write, residual):
+                left.append((write, residual))
+        return left
 
-    def final_paths(self) -> set[str]:
+    def irreversible_paths(self) -> set[str]:
         """Return the state paths that irreversible calls have changed; those changes are meant to remain."""
         return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
 
@@ -79,8 +87,12 @@ class WatchedRun:
 
 
 def _is_expected(write: Write, residual: Residual) -> bool:
-    """Whether a residual is no gap. An irreversible call has landed here, so a watch means that its probe misses it."""
-    return residual.status is (ResidualStatus.IN_EFFECT if write.is_irreversible else ResidualStatus.WATCHING)
+    """Whether a residual is the normal result of a fault, and so no gap."""
+    if write.is_irreversible:
+        # The effect is meant to remain. A watch is not expected: the call has landed, so its probe must find it.
+        return residual.status is ResidualStatus.IN_EFFECT
+    # The call was undone, and the saga only watches for a late request.
+    return residual.status is ResidualStatus.WATCHING
 
 
 def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[object]]:
@@ -89,7 +101,8 @@ def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[object]]
 
     async def read() -> object:
         try:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(result_of(state), loop))
+            reading = asyncio.run_coroutine_threadsafe(result_of(state), loop)
+            return await asyncio.wrap_future(reading)
         except Exception as error:
             raise CountermandError(
                 f"the state function (state= or --state) raised {type(error).__name__}: {as_one_line(error)}"
@@ -99,20 +112,26 @@ def state_reader(state: Callable[[], object]) -> Callable[[], Awaitable[object]]
 
 
 def describe_changes(paths: Collection[str], before: State, after: State) -> tuple[str, ...]:
-    """One masked line for each path, with its value now and its value before."""
+    """Return one masked line for each path, such as ``seats is 98, not 99``."""
+    lines: list[str] = []
+    for path in sorted(paths):
+        line = f"{path} is {_describe_value(after, path)}"
+        if path in before:
+            line += f", not {_describe_value(before, path)}"
+        lines.append(masked(line))
+    return tuple(lines)
 
-    def value(state: State, path: str) -> str:
-        return json.dumps(state[path], ensure_ascii=False).strip('"') if path in state else "gone"
 
-    return tuple(
-        masked(f"{path} is {value(after, path)}" + (f", not {value(before, path)}" if path in before else ""))
-        for path in sorted(paths)
-    )
+def _describe_value(state: State, path: str) -> str:
+    if path not in state:
+        return "gone"
+    return json.dumps(state[path], ensure_ascii=False).strip('"')
 
 
 async def result_of(function: Callable[[], object] | None) -> object:
     """Call a sync or async function, if there is one."""
     result = function() if function else None
+    # A loop, since ``asyncio.to_thread`` of an async function returns another awaitable.
     while inspect.isawaitable(result):
         result = await cast("Awaitable[object]", result)
     return result

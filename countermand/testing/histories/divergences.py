@@ -1,6 +1,7 @@
 """Finds where the current workflow code issues other commands than a history has, in type, arguments or order.
 
-Temporal's ``Replayer`` compares only types and ids, so it would accept a refund of another amount.
+Temporal's ``Replayer`` compares only types and ids, so it would accept a refund of another amount. Here the history is
+replayed with an interceptor that captures each command with its arguments, and the two lists are compared.
 """
 
 from collections.abc import Iterator, Sequence
@@ -117,8 +118,10 @@ class _Capture(Interceptor):
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
+        # Temporal creates the interceptor from a class, so the classes get this object's list through a closure.
+        commands = self.commands
         # The SDK numbers activities that have no id, and counts local ones too.
-        commands, numbers = self.commands, count(1)
+        numbers = count(1)
 
         class Outbound(WorkflowOutboundInterceptor):
             @override
@@ -159,6 +162,7 @@ class _Capture(Interceptor):
 
 
 def _record(commands: list[Command], kind: Kind, args: Sequence[Any], id_: str = "", type_: str = "") -> None:
+    """Append a command, with its arguments as the plain JSON values that a history would have."""
     converter = pydantic_data_converter.payload_converter
     encoded: list[JsonValue] = converter.from_payloads(converter.to_payloads(args))
     commands.append(Command(kind=kind, id=id_, type=type_, args=encoded))
@@ -189,22 +193,28 @@ async def find_divergences(
         ToolMissing: The saga calls a tool that is not loaded.
     """
     for run in histories.runs:
+        # Only for its error: a missing tool would otherwise be reported as a divergence.
         await run.steps(tools)
     divergences = [await _first_divergence(run, tools, workflows) for run in histories.runs]
     return [divergence for divergence in divergences if divergence is not None]
 
 
 async def _first_divergence(run: Run, tools: Toolset, workflows: Sequence[type]) -> Divergence | None:
+    """Replay one run, and return where the current code first departs from its history; None if it never does."""
     history = run.as_history()
     recorded = await recorded_commands(history)
     current, replay_error = await current_commands(history, tools, workflows)
+
     for number, (old, new) in enumerate(zip(recorded, current, strict=False), start=1):
         if old.identity != new.identity:
-            return _divergence(run, old, _replaced(new, recorded[number:]))
-        for field, was, is_now in _differences(old.args, new.args):
+            return _divergence(run, old, _describe_replacement(new, later=recorded[number:]))
+        if difference := next(_differences(old.args, new.args), None):
+            field, was, is_now = difference
             return _divergence(run, old, f"{field} is {was} in the history, {is_now} in the code", field)
+
     if len(current) < len(recorded):
         return _divergence(run, recorded[len(current)], "the code no longer issues it")
+    # In a run that is still open, the code may rightly be ahead of the history.
     closed = bool(recorded) and recorded[-1].kind == "result"
     if closed and len(current) > len(recorded):
         return _divergence(run, current[len(recorded)], "the code issues it, but the history does not contain it")
@@ -216,7 +226,8 @@ async def _first_divergence(run: Run, tools: Toolset, workflows: Sequence[type])
     return None
 
 
-def _replaced(issued: Command, later: list[Command]) -> str:
+def _describe_replacement(issued: Command, later: list[Command]) -> str:
+    """Say which command the code issues in place of a recorded one, and whether the history has it ``later``."""
     moved = next((command for command in later if command.identity == issued.identity), None)
     if moved is None:
         return f"the code issues {issued} instead"

@@ -62,7 +62,7 @@ class SagaHistories(Frozen):
     runs: tuple[Run, ...]
 
     def save(self, path: Path) -> None:
-        """Write them to a file."""
+        """Write the histories to a file."""
         path.write_text(self.model_dump_json() + "\n", "utf-8")
 
 
@@ -77,14 +77,15 @@ async def export_histories(client: Client, saga_id: str) -> SagaHistories:
         newest = await describe_workflow(client, name)
         if newest is None:
             continue
-        known = [run async for run in client.list_workflows(f"WorkflowId = {quoted(name)}")]
+        listed = [run async for run in client.list_workflows(f"WorkflowId = {quoted(name)}")]
+        listed.sort(key=lambda run: run.start_time)
         # Visibility lags: the newest run may not be listed yet.
-        ids = [run.run_id for run in sorted(known, key=lambda run: run.start_time) if run.run_id != newest.run_id]
-        for run_id in (*ids, newest.run_id):
+        earlier_ids = [run.run_id for run in listed if run.run_id != newest.run_id]
+        for run_id in (*earlier_ids, newest.run_id):
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
             for event in history.events:
                 await decode_payloads(event, client.data_converter)
-            plain = _only_needed(JSON_OBJECT.validate_json(history.to_json()))
+            plain = _without_local_details(JSON_OBJECT.validate_json(history.to_json()))
             runs.append(Run(workflow_id=name, workflow_type=newest.workflow_type, history=plain))
     if not runs:
         raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
@@ -105,14 +106,17 @@ def _invalid(problem: str) -> HistoryFileInvalid:
     return HistoryFileInvalid(f"{problem}. 'countermand history export' writes such a file")
 
 
-def _only_needed(history: JsonObject) -> JsonObject:
-    if history.get("kind") == "TASK_QUEUE_KIND_STICKY":
-        # Its own name contains the worker's host.
-        return {"name": history.get("normalName", "")}
-    return {name: _plain(value) for name, value in history.items() if name not in _LEFT_OUT}
+def _without_local_details(part: JsonObject) -> JsonObject:
+    """Remove from a part of a history, at any depth, the fields in ``_LEFT_OUT`` and the names of sticky queues."""
+    if part.get("kind") == "TASK_QUEUE_KIND_STICKY":
+        # A sticky queue's own name contains the worker's host.
+        return {"name": part.get("normalName", "")}
+    return {name: _value_without_local_details(value) for name, value in part.items() if name not in _LEFT_OUT}
 
 
-def _plain(value: JsonValue) -> JsonValue:
+def _value_without_local_details(value: JsonValue) -> JsonValue:
     if isinstance(value, list):
-        return [_plain(item) for item in value]
-    return _only_needed(value) if isinstance(value, dict) else value
+        return [_value_without_local_details(item) for item in value]
+    if isinstance(value, dict):
+        return _without_local_details(value)
+    return value

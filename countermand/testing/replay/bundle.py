@@ -91,17 +91,21 @@ class Bundle(Frozen):
     @property
     def tools(self) -> set[str]:
         """The names of the tools that were called."""
-        return {*self.runs.part_of_graph, *(call.tool for call in (*self.steps, *self.runs.tool_calls))}
+        names = set(self.runs.part_of_graph)
+        names.update(step.tool for step in self.steps)
+        names.update(call.tool for call in self.runs.tool_calls)
+        return names
 
     def save(self, path: Path) -> None:
-        """Write it as indented JSON. Raises ``ExtraMissing`` without the extra ``secrets``."""
+        """Write the bundle as indented JSON. Raises ``ExtraMissing`` without the extra ``secrets``."""
         require_detector()
-        # The process that has recorded the runs may lack the extra.
+        # Keys are masked again here, since the process that has recorded the runs may lack that extra.
         checked = self.model_validate(_without_keys(self.model_dump(mode="json")))
         path.write_text(checked.model_dump_json(indent=2, exclude_defaults=True) + "\n", "utf-8")
 
 
 def _without_keys(value: JsonValue) -> JsonValue:
+    """Mask API keys of known formats, wherever they are in a JSON value."""
     match value:
         case dict():
             shown = {without_keys(name): _without_keys(item) for name, item in value.items()}
@@ -122,14 +126,19 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
     saga = await read_saga(client, saga_id)
     prices = await _prices(client, saga_id)
     steps = [BundledStep.of(step, prices.get((step.tool, json.dumps(step.args)))) for step in saga.steps]
+
     state = saga.as_report().state
     cause = saga.cause
     if cause and cause.kind is CauseKind.REVOKED:
+        # A replay runs only the graph, so the bundle shows the saga as it was before the revocation.
         state = SagaState.COMMITTED
         cause = None
         steps = [step.model_copy(update={"undo": "none"}) for step in steps]
     if state is SagaState.COMPENSATING:
-        state = SagaState.NEEDS_ATTENTION if any(step.undo == "failed" for step in steps) else SagaState.COMPENSATED
+        # The rollback still retries an undo, or watches for a late request. A replay waits for neither.
+        has_failed_undo = any(step.undo == "failed" for step in steps)
+        state = SagaState.NEEDS_ATTENTION if has_failed_undo else SagaState.COMPENSATED
+
     workflow = await client.get_workflow_handle(saga_id).describe()
     return Bundle(
         contains=CONTAINS,
@@ -146,18 +155,21 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
 
 
 async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
-    """The prices that the saga has asked for, by tool and arguments."""
-    asked: dict[int, tuple[str, str]] = {}
+    """Read from a saga's history the prices that it has asked for, by tool and arguments. Its steps have no prices."""
+    calls_by_event_id: dict[int, tuple[str, str]] = {}
     prices: dict[tuple[str, str], Money] = {}
     async for event in client.get_workflow_handle(saga_id).fetch_history_events():
-        task = event.activity_task_scheduled_event_attributes
-        answered = event.activity_task_completed_event_attributes
-        tool, _, kind = task.activity_type.name.rpartition(".")
+        # In an event of another type, these attributes are empty.
+        scheduled = event.activity_task_scheduled_event_attributes
+        completed = event.activity_task_completed_event_attributes
+        tool, _, kind = scheduled.activity_type.name.rpartition(".")
         if kind == "price":
-            question = await decode(client.data_converter, task.input, PriceInput)
-            asked[event.event_id] = tool, json.dumps(question.args)
-        elif answered.result.payloads and (call := asked.get(scheduled_event_id(event))):
-            prices[call] = await decode(client.data_converter, answered.result, Money)
+            question = await decode(client.data_converter, scheduled.input, PriceInput)
+            calls_by_event_id[event.event_id] = (tool, json.dumps(question.args))
+        elif completed.result.payloads:
+            call = calls_by_event_id.get(scheduled_event_id(event))
+            if call:
+                prices[call] = await decode(client.data_converter, completed.result, Money)
     return prices
 
 
@@ -198,7 +210,8 @@ def _problems(bundle: Bundle) -> Iterator[str]:
     if not bundle.runs.inputs or bundle.runs.inputs[0].state is None:
         yield "runs.inputs: the graph's first input is missing"
     for place, step in enumerate(bundle.steps):
-        if why := violation(step.args) or violation(step.result):
+        why = violation(step.args) or violation(step.result)
+        if why:
             yield f"steps.{place}: {why}"
     for place, model_call in enumerate(bundle.runs.model_calls):
         if not _has_valid_answer(model_call):
@@ -209,6 +222,7 @@ def _problems(bundle: Bundle) -> Iterator[str]:
 
 
 def _has_valid_answer(call: ModelCall) -> bool:
+    """Whether a replay could turn a recorded model call into an answer or an error. This tries to build the answer."""
     if call.answer is None:
         return call.error is not None
     try:
@@ -220,6 +234,7 @@ def _has_valid_answer(call: ModelCall) -> bool:
 
 
 def _has_valid_result(call: ToolCall) -> bool:
+    """Whether a replay could turn a recorded tool call into a result or an error. This tries to build the result."""
     try:
         if call.message is not None:
             ToolMessage.model_validate(call.message | {"tool_call_id": ""})

@@ -32,7 +32,10 @@ class Comparison:
             return wrong
         if calls := next(self._different_calls(), None):
             return f"{calls}\nNow {self._ending()}. {RECORD_AGAIN}"
-        if self.wanted or (self.now.state, self.now.cause) == (self.then.state, self.then.cause):
+        if self.wanted:
+            # The saga has reached the wanted state, so the recorded ending does not matter.
+            return ""
+        if self.now.state == self.then.state and self.now.cause == self.then.cause:
             return ""
         cause = f" ({self.then.cause})" if self.then.cause else ""
         return f"{self._ending()}, and was recorded as {self.then.state}{cause}. {RECORD_AGAIN}"
@@ -53,6 +56,7 @@ class Comparison:
         return f"it should end as {self.wanted}, but {self._ending()}"
 
     def _ending(self) -> str:
+        """Describe how the replayed saga has ended, with a hint if an undo has failed."""
         ending = f"the saga ends as {self.now.state}"
         if self.now.cause:
             ending += f" ({self.now.cause}: {self.now.message})"
@@ -60,22 +64,27 @@ class Comparison:
         if not failed:
             return ending
         step = failed[-1]
-        hint = (
-            step.message if self.player.real.includes(step.tool) else f'to test its repair, pass real=["{step.tool}"]'
-        )
+        if self.player.real.includes(step.tool):
+            hint = step.message
+        else:
+            # The bundle has answered for this undo, so it fails as recorded even after its code is repaired.
+            hint = f'to test its repair, pass real=["{step.tool}"]'
         return f"{ending}; the undo of {step.tool} has failed: {hint}"
 
     def _different_calls(self) -> Iterator[str]:
+        """Describe each step that differs, and then each recorded call of any tool that the replay has not made."""
         replacements = self.player.replacements
         for number, (old, new) in enumerate(self._paired_steps(), start=1):
             recorded = self._compared_part(old)
             current = self._compared_part(new)
             if not replacements.is_same(recorded, current):
                 yield f"step {number} differs:\n{diff_of(replacements.apply(recorded), current)}"
+
         for call in self.then.runs.tool_calls:
             is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
             # A tool that is answered from the bundle makes none of its inner calls.
-            if not is_made and all(map(self.player.real.includes_undeclared, call.inside)):
+            outer_tools_ran = all(self.player.real.includes_undeclared(outer) for outer in call.inside)
+            if outer_tools_ran and not is_made:
                 yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"
 
     def _compared_part(self, step: BundledStep | None) -> JsonObject | None:
@@ -88,19 +97,20 @@ class Comparison:
 
     def _paired_steps(self) -> Iterator[tuple[BundledStep | None, BundledStep | None]]:
         """Pair recorded steps with new ones: in order, or by tool and arguments if the run has parallel calls."""
-        left = [*self.now.steps]
+        unpaired = list(self.now.steps)
         in_any_order = self.player.has_parallel_writes
         for old in self.then.steps:
-            if not left:
+            if not unpaired:
                 yield old, None
                 continue
-            same = [place for place, new in enumerate(left) if self._is_same_call(old, new)]
-            place = same[0] if same and in_any_order else 0
-            new = left.pop(place)
-            if place in same:
+            places_of_same_call = [place for place, new in enumerate(unpaired) if self._is_same_call(old, new)]
+            place = places_of_same_call[0] if places_of_same_call and in_any_order else 0
+            new = unpaired.pop(place)
+            if place in places_of_same_call:
+                # The arguments of later steps may have an id from this result.
                 self.player.replacements.learn(old.result, new.result, old.tool)
             yield old, new
-        for new in left:
+        for new in unpaired:
             yield None, new
 
     def _is_same_call(self, old: BundledStep | ToolCall, new: BundledStep | ToolCall) -> bool:

@@ -22,6 +22,7 @@ def source_of_test(bundle: Bundle, file: Path) -> str:
     arguments = [json.dumps(bundle.graph), json.dumps(file.name)]
     reason = f": {bundle.message:.200}" if bundle.message else "."
     notes = [f"The recorded saga ended as {bundle.state}{reason}"]
+
     if ending := _ending_after_repair(bundle):
         arguments.append(f'ending="{ending}"')
         notes.append("This test fails until it ends as 'ending' says. Without that argument, it must end as recorded.")
@@ -29,6 +30,7 @@ def source_of_test(bundle: Bundle, file: Path) -> str:
         arguments.append(f"real={json.dumps(real)}")
         notes.append("The tools in 'real' run, since they steer the graph or call other tools.")
     notes += [NOT_TESTED, _TO_TEST_UNDOS]
+
     name = re.sub(r"[^a-z0-9_]", "_", file.stem.lower().removeprefix("test_"))
     lines = [
         '"""Replays a recorded saga with the current graph. It needs no model and no provider."""\n\n',
@@ -41,8 +43,8 @@ def source_of_test(bundle: Bundle, file: Path) -> str:
 
 def _ending_after_repair(bundle: Bundle) -> SagaState | None:
     """How a saga that has hit a bug should have ended; None if it has hit none."""
-    # A node that calls a tool itself ends with the tool's own error if that is refused.
-    was_refused = any(step.outcome is Outcome.REFUSED for step in bundle.steps[-1:])
+    # If a node calls a tool itself and the call is refused, the run ends with the tool's error. That is no bug.
+    was_refused = bool(bundle.steps) and bundle.steps[-1].outcome is Outcome.REFUSED
     if bundle.cause in {CauseKind.ERROR, CauseKind.BUG} and not was_refused:
         return SagaState.COMMITTED
     if bundle.state is SagaState.NEEDS_ATTENTION:

@@ -55,7 +55,9 @@ class ReplayOptions:
         # A file alone must not make a tool run: either the user or the graph's code has to allow it.
         steering = {name for name in bundle.runs.part_of_graph if any(fnmatchcase(name, read) for read in reads)}
         real = RealTools(["*"] if self.record else self.real, steering)
-        if needed := sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)}):
+
+        needed = sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)})
+        if needed:
             raise OptionInvalid(
                 f"the bundle has no results for {', '.join(needed)}, which steer the graph or call other tools: "
                 "let them run with real= or --real, or list them in wrap(reads=[...])"
@@ -70,14 +72,18 @@ class ReplayOptions:
         fault = _KINDS.get(kind.replace(" ", "-") or "refusal")
         if fault is None:
             raise OptionInvalid(f"the fault's kind is {kind!r}: use one of {', '.join(_KINDS)}")
+
         called = [step.tool for step in bundle.steps]
+        # The target is the name of a tool, or the number of a step.
         places = [place for place, tool in enumerate(called) if target in {tool, str(place + 1)}]
         if not places:
             steps = ", ".join(f"{number} {tool}" for number, tool in enumerate(called, start=1)) or "none"
             raise OptionInvalid(f"the fault is at {target!r}: use the tool or the number of a step; they are {steps}")
-        tool = called[places[0]]
+
+        place = places[0]
+        tool = called[place]
         if fault in _AT_THE_PROVIDER and not real.includes(tool):
             raise OptionInvalid(
                 f"only the provider knows the outcome of a {fault}: let {tool} run with real= or --real"
             )
-        return FaultPoint(fault, tool, earlier=called[: places[0]].count(tool))
+        return FaultPoint(fault, tool, earlier=called[:place].count(tool))

@@ -1,4 +1,10 @@
-"""Answers for the tools that a replayed graph calls, with the results in a bundle."""
+"""Answers for the tools that a replayed graph calls, with the results in a bundle.
+
+When the graph calls ``book(item="flight")``, the player looks for a recorded call with the same tool and arguments, and
+returns its result or raises its error. The saga still makes a real step of the call, so the policy and the rollback run
+as they would in production. A declared tool reaches the player through its transaction (``attempt``). An undeclared
+tool knows nothing of Countermand, so its code is replaced for the time of the replay (``standing_in``).
+"""
 
 import inspect
 import json
@@ -28,7 +34,7 @@ from countermand.agents.calls.tool_code import running_tool
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.model.values import load
-from countermand.testing.playing import NotRecorded, error_of, replacing
+from countermand.testing.answers import NotRecorded, error_of, replacing
 from countermand.testing.replacements import Replacements
 from countermand.testing.replay.bundle import Bundle, BundledStep
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
@@ -56,7 +62,7 @@ class RealTools:
         return any(fnmatchcase(tool, pattern) for pattern in self.patterns)
 
     def includes_undeclared(self, tool: str) -> bool:
-        """Whether an undeclared tool runs."""
+        """Whether an undeclared tool's own code runs."""
         return tool in self.steering or self.includes(tool)
 
 
@@ -81,6 +87,7 @@ class Player(Recorder):
         self._bundle = bundle
         self._unused = [*bundle.runs.tool_calls]
         self._positions_of_writes: set[Position] = set()
+        # The model's id for each call that a stand-in answers, by LangChain's id of the tool's run.
         self._call_ids: dict[UUID | None, str | None] = {}
         self._lock = threading.Lock()
 
@@ -94,12 +101,13 @@ class Player(Recorder):
         return tool in self._bundle.tools
 
     def find_step(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep | None:
-        """The recorded step with these arguments, preferably the one with this number."""
+        """Find the recorded step with these arguments. Of several equal steps, prefer the one with this number."""
         masked = for_recording(args)
-        steps = [*self._bundle.steps[number - 1 : number], *self._bundle.steps]
-        return next(
-            (step for step in steps if step.tool == tool and self.replacements.is_same(step.args, masked)), None
-        )
+        with_number = self._bundle.steps[number - 1 : number]  # Empty without a number.
+        for step in (*with_number, *self._bundle.steps):
+            if step.tool == tool and self.replacements.is_same(step.args, masked):
+                return step
+        return None
 
     def step_of(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep:
         """As ``find_step``, but raises ``NotRecorded`` if there is no such step."""
@@ -119,22 +127,28 @@ class Player(Recorder):
     @override
     @contextmanager
     def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+        """Supply the recorded result, so that the tool's code is skipped; or learn the ids that a real tool returns."""
         name = invocation.tool.name
         args = for_recording(invocation.chosen)
+        is_real = self.real.includes(name)
         with super().attempt(invocation, step) as returned:
-            if not self.real.includes(name):
+            if not is_real:
                 result = _restored(results_of(invocation), self._result_of(name, args, is_step=step is not None))
+                # JSON has turned the pair of content and artifact into a list.
                 has_artifact = invocation.tool.response_format == "content_and_artifact"
                 returned.append(tuple(cast("Any", result)) if has_artifact else result)
             yield returned
-        if self.real.includes(name) and (then := self._take(name, args)):
-            self.replacements.learn(then.result, self.recorded.tool_calls[-1].result, name)
+
+        if is_real and (recorded := self._take(name, args)):
+            current = self.recorded.tool_calls[-1]
+            self.replacements.learn(recorded.result, current.result, name)
 
     def _result_of(self, tool: str, args: JsonValue, *, is_step: bool) -> JsonObject:
-        if then := self._take(tool, args):
-            if then.error is not None:
-                raise error_of(then.error)
-            return then.result or {}
+        """Return the recorded result of a declared tool's call, or raise its recorded error."""
+        if recorded := self._take(tool, args):
+            if recorded.error is not None:
+                raise error_of(recorded.error)
+            return recorded.result or {}
         if not is_step:
             self._fail(tool, args)
         # A call that was pending has its result only in its step.
@@ -155,7 +169,9 @@ class Player(Recorder):
         super().on_tool_start(serialized, input_str, **named)
         name = serialized["name"]
         run_id = named["run_id"]
-        if run_id not in self._undeclared or self.real.includes_undeclared(name) or running_tool.get():
+        is_declared = run_id not in self._undeclared
+        is_part_of_real_tool = bool(running_tool.get())
+        if is_declared or is_part_of_real_tool or self.real.includes_undeclared(name):
             return
         if _HAS_STAND_IN in (named.get("metadata") or {}):
             self._call_ids[run_id] = named.get("tool_call_id")
@@ -191,13 +207,16 @@ class Player(Recorder):
             yield
 
     def _stand_in(self, tool: BaseTool, method: str) -> Callable[..., object]:
+        """Return the replacement for a tool's ``_run`` or ``_arun``. It answers the calls in ``_call_ids``."""
         code = getattr(tool, method)
 
         @wraps(code)
         def run(*given: object, **named: object) -> object:
             run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
-            # A declared tool that really runs may have a namesake as its code or as its undo.
-            return self._answer(tool, run_id) if run_id in self._call_ids else code(*given, **named)
+            if run_id in self._call_ids:
+                return self._answer(tool, run_id)
+            # A declared tool that really runs may use this tool as its code or as its undo.
+            return code(*given, **named)
 
         @wraps(code)
         async def arun(*given: object, **named: object) -> object:
@@ -207,17 +226,20 @@ class Player(Recorder):
         return run if method == "_run" else arun
 
     def _answer(self, tool: BaseTool, run_id: UUID | None) -> object:
+        """Return what an undeclared tool's code returned in the recorded run, or raise what it raised."""
         args = self._undeclared[run_id].args
-        then = self._take(tool.name, args)
-        if then is None:
+        recorded = self._take(tool.name, args)
+        if recorded is None:
             self._fail(tool.name, args)
-        if then.error is not None:
-            raise error_of(then.error)
-        if then.message is None:
-            result = _restored(AnyResults(Any), then.result or {})
+        if recorded.error is not None:
+            raise error_of(recorded.error)
+
+        if recorded.message is None:
+            result = _restored(AnyResults(Any), recorded.result or {})
         else:
             call_id = self._call_ids[run_id] or ""
-            result = ToolMessage.model_validate(then.message | {"name": tool.name, "tool_call_id": call_id})
+            result = ToolMessage.model_validate(recorded.message | {"name": tool.name, "tool_call_id": call_id})
+        # LangChain requires a pair from such a tool. The recorded message has the artifact already.
         return (result, None) if tool.response_format == "content_and_artifact" else result
 
     # The recorded calls.
@@ -235,18 +257,20 @@ class Player(Recorder):
         return next(filter(matches, reversed(self._bundle.runs.tool_calls)), None)
 
     def _fail(self, tool: str, args: JsonValue) -> NoReturn:
+        """Raise ``NotRecorded``. The first such call is also kept in ``missing``, since the graph may catch errors."""
         if not self.missing:
             diff = diff_of(self._expected_instead(tool), {"tool": tool, "args": args})
             self.missing = f"a call of {tool} is not recorded:\n{diff}"
         raise NotRecorded(f"this call of {tool} is not recorded")
 
     def _expected_instead(self, tool: str) -> JsonValue:
-        """The recorded call that is most likely meant by one that is not recorded."""
+        """Return the recorded call to show next to one that is not recorded: of the same tool, or else the next."""
         # The calls of a typed tool are recorded only as steps.
-        of_tool = [call for call in (*self._unused, *self._bundle.steps) if call.tool == tool]
-        expected = next(iter([*of_tool, *self._unused]), None)
-        if expected is None:
+        of_same_tool = [call for call in (*self._unused, *self._bundle.steps) if call.tool == tool]
+        candidates = of_same_tool or self._unused
+        if not candidates:
             return None
+        expected = candidates[0]
         return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
 
 
@@ -283,4 +307,8 @@ def _restored(results: AnyResults, recorded: JsonObject) -> object:
 
 
 def _are_parallel(one: Position, other: Position) -> bool:
-    return next((own.step == its.step for own, its in zip(one, other, strict=False) if own != its), False)
+    """Whether two tasks run in parallel: at the first level where their positions differ, both are in one superstep."""
+    for level, other_level in zip(one, other, strict=False):
+        if level != other_level:
+            return level.step == other_level.step
+    return False

@@ -1,4 +1,9 @@
-"""Answers for what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools."""
+"""Answers for what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools.
+
+The ``Player`` answers only for code that runs within the graph. Everything else that would reach a provider is an
+activity, and is intercepted here. If the bundle says that the undo of step 1 was done, that undo's activity returns
+success without running.
+"""
 
 from dataclasses import replace
 from typing import cast
@@ -20,7 +25,8 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.types import Outcome, ProbeAnswer, Snapshot
-from countermand.testing.playing import NotRecorded, ToolInterceptor, failure, input_of
+from countermand.testing.answers import NotRecorded
+from countermand.testing.playing import ToolInterceptor, failure, input_of
 from countermand.testing.replay.player import Player
 
 _AS_RECORDED = "as in the recorded run"
@@ -39,70 +45,89 @@ class RecordedProviders(ToolInterceptor):
         try:
             return await self._output(given, inner)
         except NotRecorded as error:
+            # As a refusal, the failure is not retried, and leaves no step in doubt.
             raise failure(str(error), REFUSED) from None
 
     async def _output(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        """Return an activity's recorded output, or run the activity if it is a real tool's or Countermand's own."""
         info = activity.info()
-        step = STEP_ID.match(info.activity_id)
-        tool, _, kind = info.activity_type.rpartition(".")
-        if step and not step["undo"]:
+        step_id = STEP_ID.match(info.activity_id)
+        if step_id and not step_id["undo"]:
             return await self._call(given, inner)
-        if step:
+
+        if step_id:
             undo: UndoInput = input_of(given, UndoInput)
             if not self._player.real.includes(undo.tool):
                 return self._recorded_undo(undo)
-        elif kind in {"probe", "read", "price", "owns"} and not self._player.real.includes(tool):
-            return self._recorded_look_up(tool, kind, given)
+        else:
+            tool, _, kind = info.activity_type.rpartition(".")
+            if kind in {"probe", "read", "price", "owns"} and not self._player.real.includes(tool):
+                return self._recorded_look_up(tool, kind, given)
         return await super().around(given, inner)
 
     def _recorded_look_up(self, tool: str, kind: str, given: ExecuteActivityInput) -> object:
+        """Answer one of a tool's activities that only ask the provider something."""
         if kind == "probe":
             return self._recorded_probe(tool, input_of(given, StepInput))
         if kind == "price":
             return self._player.step_of(tool, input_of(given, PriceInput).args).price
+        # A bundle has neither snapshots nor owners. So ``read`` sees nothing, and ``owns`` has no objection.
         return Snapshot() if kind == "read" else ""
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        """Run or answer the activity of a step's call."""
         tool = activity.info().activity_type
         step: StepInput = input_of(given, StepInput)
+        is_real = self._player.real.includes(tool)
+
         handoff = self._sagas.activities.handoffs.get(step.call.request or "")
         if handoff and handoff.tool.name == tool and not handoff.detached:
             # The tool's code runs in the graph, where the player answers for it.
-            if not self._player.real.includes(tool):
+            if not is_real:
+                # Tracking would read the real provider before and after the call.
                 handoff.tool = replace(handoff.tool, tracking=None)
             return await super().around(given, inner)
-        if not self._player.real.includes(tool):
+
+        if not is_real:
             return self._recorded_call(tool, step)
-        then = self._player.find_step(tool, step.args, step.call.step_no)
+        recorded = self._player.find_step(tool, step.args, step.call.step_no)
         output = cast("StepOutput", await super().around(given, inner))
-        if then is not None:
+        if recorded is not None:
             # Later calls may pass on an id of this result, with no model in between.
-            self._player.replacements.learn(then.result, for_recording(output.result), tool)
+            self._player.replacements.learn(recorded.result, for_recording(output.result), tool)
         return output
 
     def _recorded_call(self, tool: str, step: StepInput) -> StepOutput:
-        then = self._player.step_of(tool, step.args, step.call.step_no)
-        if then.outcome is Outcome.REFUSED:
-            raise failure(then.message, REFUSED)
-        if then.outcome is not Outcome.DONE:
-            raise failure(then.message)
-        return StepOutput(result=then.result, attempt=1)
+        recorded = self._player.step_of(tool, step.args, step.call.step_no)
+        if recorded.outcome is Outcome.REFUSED:
+            raise failure(recorded.message, REFUSED)
+        if recorded.outcome is not Outcome.DONE:
+            raise failure(recorded.message)
+        return StepOutput(result=recorded.result, attempt=1)
 
     def _recorded_undo(self, undo: UndoInput) -> UndoOutput:
-        then = self._player.step_of(undo.tool, undo.args, undo.call.step_no)
+        """End an undo as it has ended in the bundle. An undo that the bundle lacks succeeds, if it can be known to."""
+        recorded = self._player.step_of(undo.tool, undo.args, undo.call.step_no)
         tool = self._sagas.activities.tool_for(undo.call.saga_id, undo.tool)
-        if undo.result is None and tool and not (tool.undoes_without_result(undo.call) or tool.probe):
-            raise failure("the call has no result, and neither a key nor a probe identifies its effect", REFUSED)
+        has_no_result = undo.result is None
+
+        if has_no_result and tool:
+            # As after an injected lost answer. The real undo would be refused, by the tool's current declaration.
+            can_find_effect = tool.undoes_without_result(undo.call) or tool.probe
+            if not can_find_effect:
+                raise failure("the call has no result, and neither a key nor a probe identifies its effect", REFUSED)
+
         # Only the provider could say whether an undo finds a call of which nobody knows the outcome.
-        is_unknown = then.undo == "none" and undo.result is None and then.outcome is not Outcome.DONE
-        if then.undo == "failed" or is_unknown:
-            raise failure(f"{_AS_RECORDED}: {then.message}")
-        return UndoOutput(effective=then.undo != "nothing to undo")
+        is_unknown = has_no_result and recorded.undo == "none" and recorded.outcome is not Outcome.DONE
+        if recorded.undo == "failed" or is_unknown:
+            raise failure(f"{_AS_RECORDED}: {recorded.message}")
+        return UndoOutput(effective=recorded.undo != "nothing to undo")
 
     def _recorded_probe(self, tool: str, step: StepInput) -> ProbeOutput:
-        then = self._player.step_of(tool, step.args, step.call.step_no)
-        if then.outcome is Outcome.REFUSED:
+        """Derive a probe's answer from the recorded outcome of its call."""
+        recorded = self._player.step_of(tool, step.args, step.call.step_no)
+        if recorded.outcome is Outcome.REFUSED:
             # A failure is final, so the saga does not watch for a call that is known never to have landed.
-            return ProbeOutput(answer=ProbeAnswer.NOT_LANDED, failure=then.message or _AS_RECORDED)
-        answer = ProbeAnswer.LANDED if then.outcome is Outcome.DONE else ProbeAnswer.UNKNOWN
-        return ProbeOutput(answer=answer, result=then.result)
+            return ProbeOutput(answer=ProbeAnswer.NOT_LANDED, failure=recorded.message or _AS_RECORDED)
+        answer = ProbeAnswer.LANDED if recorded.outcome is Outcome.DONE else ProbeAnswer.UNKNOWN
+        return ProbeOutput(answer=answer, result=recorded.result)

@@ -19,8 +19,9 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.model.wording import as_one_line
+from countermand.testing.answers import RecordedAnswers
 from countermand.testing.faults import FaultInjector
-from countermand.testing.playing import Conversation, RecordedAnswers, application_of, final_report, playing
+from countermand.testing.playing import Conversation, application_of, final_report, playing
 from countermand.testing.replay.bundle import Bundle, load_bundle, make_bundle
 from countermand.testing.replay.comparison import RECORD_AGAIN, Comparison
 from countermand.testing.replay.options import OptionInvalid, ReplayOptions
@@ -87,7 +88,7 @@ def replay_bundle(
         record=record and not fault,
     )
     if options.record:
-        # Before the real model and the real tools are called.
+        # Saving needs the extra ``secrets``. Fail now, before the real model and the real tools are called.
         require_detector()
     replay = Replay(load_bundle(path), options)
     report = blocking(replay.run)(graph)
@@ -120,9 +121,12 @@ class Replay:
             sagas, loaded = application_of(graph, stack, served=self._bundle.served)
             if not self._options.record:
                 stack.enter_context(self._answers.answering())
+
             reads = cast("Wrapping", wrapping_of(loaded)).options.reads
-            player = Player(self._bundle, self._answers.replacements, self._options.real_tools(self._bundle, reads))
+            real_tools = self._options.real_tools(self._bundle, reads)
+            player = Player(self._bundle, self._answers.replacements, real_tools)
             stack.enter_context(player.standing_in(loaded, self._options.tools))
+
             injector = self._injector(sagas, player)
             async with playing(sagas, injector, RecordedProviders(player, sagas)) as client:
                 watched = WatchedRun(sagas, client, injector, before=await injector.state())
@@ -132,7 +136,8 @@ class Replay:
 
     def _injector(self, sagas: Countermand, player: Player) -> FaultInjector:
         point = self._options.fault_point(self._bundle, player.real)
-        # Without any function, the injector would ask the real probes, also of tools that must not run.
+        # ``dict`` returns an empty state. With no function at all, the injector would ask the real probes, even those
+        # of tools that must not run.
         read_state = state_reader(self._options.state or dict)
         return FaultInjector(point, lambda: sagas.activities, read_state, self._answers.stop)
 
@@ -140,6 +145,7 @@ class Replay:
         """Give the graph the recorded inputs, and return the report of its saga; None if it has started none."""
         bundle = self._bundle
         if not self._options.record:
+            # The graph's own store may be production's.
             graph = graph.copy({"store": InMemoryStore()})
         conversation = Conversation(
             graph,
@@ -152,10 +158,12 @@ class Replay:
             await conversation.play(bundle.runs.inputs)
         except Exception as error:  # noqa: BLE001 - the recorded run may have raised it, too
             self.error = error
+
         started = [transaction.remote.id for transaction in conversation.transactions if transaction.remote.started]
         if not started:
             return None
         if self._options.fault:
+            # After a fault the model has no more answers, so the run may have stopped with its saga still open.
             await watched.end_sagas()
         return await final_report(watched.client, started[-1])
 
@@ -167,12 +175,14 @@ class Replay:
         return context
 
     async def _report(self, saga: SagaReport | None, player: Player, watched: WatchedRun) -> ReplayReport:
+        """Compare the run with the bundle, and judge its undos. ``saga`` is None if the run has made no step."""
         if saga is None:
             return ReplayReport(difference=self._unrecorded_call(player) or self._difference_without_steps())
         now = await make_bundle(watched.client, saga.id, player.recorded, self._bundle.graph)
         self.new_bundle = now.model_copy(update={"served": self._bundle.served})
-        has_state = self._options.state is not None
         difference = self._difference(now, player, watched.injector)
+
+        has_state = self._options.state is not None
         gaps = await find_gaps(watched, player.real) if has_state else []
         gaps += [f"no other process can undo {tool}" for tool in watched.injector.unknown_elsewhere]
         return ReplayReport(
@@ -187,13 +197,19 @@ class Replay:
         )
 
     def _difference(self, now: Bundle, player: Player, injector: FaultInjector) -> str:
+        """Describe the first difference between the new run and the bundle; empty if there is none."""
+        # A new recording replaces the bundle, so it can differ only from the ``ending`` that the test requires.
         then = now if self._options.record else self._bundle
         comparison = Comparison(then, now, player, self._options.ending)
         if injector.target is not None and not player.unreachable:
+            # After a fault the run is meant to differ, and to make calls that are not recorded.
             return comparison.difference_up_to(injector.target.call.step_no)
-        if difference := self._unrecorded_call(player) or comparison.first_difference():
+
+        difference = self._unrecorded_call(player) or comparison.first_difference()
+        if difference:
             return difference
         if self._options.fault:
+            # The run has made all recorded calls, and yet the injector has found no write for its fault.
             point = injector.point
             raise OptionInvalid(
                 f"the fault '{point.fault}' can't happen at {point.tool}, because of how that tool is declared: "
@@ -205,8 +221,10 @@ class Replay:
         """Describe the first call of a tool or a model that the bundle has not answered; empty if there is none."""
         if player.unreachable:
             return player.unreachable
-        if missing := player.missing or self._answers.missing:
+        missing = player.missing or self._answers.missing
+        if missing:
             return f"{missing}\n{RECORD_AGAIN}"
+        # A model call that has started without a look-up in the cache went to its provider.
         if player.models_started > self._answers.asked and not self._options.record:
             return "a model that a node creates has bypassed the bundle: call it with invoke(), and without cache="
         return ""
@@ -221,9 +239,14 @@ class Replay:
 @contextmanager
 def _placeholder_keys(providers: Collection[str]) -> Generator[None]:
     """Set missing API key variables to a placeholder: a model's client needs a key, even if it sends no request."""
-    prefixes = {prefix for provider in providers for prefix in (provider, provider.partition("_")[0])}
-    # The names come from a file, and not every text can be the name of a variable.
-    names = {f"{prefix.upper()}_API_KEY" for prefix in prefixes if prefix.isidentifier()}
+    names: set[str] = set()
+    for provider in providers:
+        # The provider ``google_genai`` reads GOOGLE_API_KEY.
+        for prefix in (provider, provider.partition("_")[0]):
+            # The providers come from a file, and not every text can be the name of a variable.
+            if prefix.isidentifier():
+                names.add(f"{prefix.upper()}_API_KEY")
+
     added = dict.fromkeys(names - os.environ.keys(), "not-needed")
     os.environ.update(added)
     try:

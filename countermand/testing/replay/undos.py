@@ -1,9 +1,9 @@
 """Judges the undos of a replay by the providers' state, and says which of them a replay has not tested."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from countermand.saga.model.reports import LASTING
-from countermand.testing.faults import Fault, Write, differing
+from countermand.testing.faults import Fault, State, Write, differing
 from countermand.testing.replay.player import RealTools
 from countermand.testing.watched_run import WatchedRun, describe_changes
 
@@ -15,29 +15,40 @@ async def find_gaps(run: WatchedRun, real: RealTools) -> list[str]:
     await run.revoke(committed)
     after = await run.injector.state()
 
+    gaps = _gaps_in_state(run, after, committed)
+    if run.injector.doubled:
+        gaps.append(f"a repeated request has its effect twice: {'; '.join(run.injector.doubled)}")
+
+    # A state that could not have shown a gap must not pass as proof.
+    writes = run.injector.writes
+    if writes and not any(real.includes(write.tool.name) for write in writes):
+        gaps.append(f"the state tests no undo, since none of {_names(writes)} is real: name one")
+    # After a fault, a call may rightly change nothing, as when it arrives after its undo.
+    if run.injector.point.fault is Fault.NONE and (unseen := _names(_unseen(run, real))):
+        gaps.append(f"the state does not show the effect of {unseen}, so no undo is verified: add it to the state")
+    return gaps
+
+
+def _gaps_in_state(run: WatchedRun, after: State, revoked: Collection[str]) -> list[str]:
+    """Describe each path that differs from before the run, and blame it on the last write that has touched it."""
     gaps: list[str] = []
-    unexplained = differing(run.before, after) - run.final_paths()
-    for write, residual in run.left():
+    unexplained = differing(run.before, after) - run.irreversible_paths()
+    for write, residual in run.left_to_a_person():
         # The saga does not claim that this effect is gone. After a rollback, its ending says so, and is compared.
         unexplained -= write.changed
-        if write.call.saga_id in committed:
+        if write.call.saga_id in revoked:
             gaps.append(f"{write.tool.name} could not be revoked: {residual.message}")
+
     for write in reversed(run.injector.writes):
         paths = unexplained & (write.changed | write.undo_changed)
         unexplained -= paths
         if paths:
             changes = "; ".join(describe_changes(paths, run.before, after))
             gaps.append(f"the undo of {write.tool.name} has not restored the state: {changes}")
+
     if unexplained:
         changes = "; ".join(describe_changes(unexplained, run.before, after))
         gaps.append(f"something besides the steps has an effect: {changes}")
-    if run.injector.doubled:
-        gaps.append(f"a repeated request has its effect twice: {'; '.join(run.injector.doubled)}")
-    if run.injector.writes and not any(real.includes(write.tool.name) for write in run.injector.writes):
-        gaps.append(f"the state tests no undo, since none of {_names(run.injector.writes)} is real: name one")
-    # After a fault, a call may rightly change nothing, as when it arrives after its undo.
-    if run.injector.point.fault is Fault.NONE and (unseen := _names(_unseen(run, real))):
-        gaps.append(f"the state does not show the effect of {unseen}, so no undo is verified: add it to the state")
     return gaps
 
 
