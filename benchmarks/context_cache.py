@@ -33,7 +33,7 @@ from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import run_servers
 from countermand.saga.model.types import JsonObject
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import Permission, Quotas, Role, User, token_hash
 from countermand.servers.sessions import TOOL_RULES
@@ -174,9 +174,11 @@ def serve(redis_url: str, listener: socket.socket) -> None:
         async with Connection(redis_url, ConnectionOptions(budget=1)) as connection:
             server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection))
             server.tool(empty)
-            door = Door({token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6))
+            access = AccessControl(
+                {token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6)
+            )
             async with serve_app(
-                http_config(server, door, {**TOOL_RULES, "empty": Permission.INSPECT}),
+                http_config(server, access, {**TOOL_RULES, "empty": Permission.INSPECT}),
                 listener,
             ):
                 await asyncio.Event().wait()

@@ -12,14 +12,14 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import UsersFile, listen_on, open_door, serve_http, url_of
+from countermand.cli.options.listening import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import Role, User
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
@@ -53,7 +53,7 @@ async def serve(
         raise CommandError("--host and --port require --transport http", USAGE)
     settings = Settings()
     own_tenant = tenant or "default"
-    door = _door(settings, users, token_env, own_tenant) if transport == "http" else None
+    access = _access_control(settings, users, token_env, own_tenant) if transport == "http" else None
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         cipher = load_cipher(settings.state_folder)
@@ -62,7 +62,7 @@ async def serve(
         client = await connect(endpoints, settings=settings)
         sessions = TemporalSessions(client, ConversationStore(checkpoints), tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
-        if door is None:
+        if access is None:
             # The server's thread blocks on standard input, and there is nothing to clean up.
             on_signals(lambda _number, _frame: os._exit(0))
             await server.run_stdio_async(show_banner=False)
@@ -76,18 +76,18 @@ async def serve(
             else:
                 stderr().print(f"Serving {url} (with a bearer token)")
 
-        await serve_http(http_config(server, door, TOOL_RULES, tenant), listener, announce)
+        await serve_http(http_config(server, access, TOOL_RULES, tenant), listener, announce)
     return 0
 
 
-def _door(settings: Settings, users: Path | None, token_env: str, tenant: str) -> Door:
+def _access_control(settings: Settings, users: Path | None, token_env: str, tenant: str) -> AccessControl:
     """The server's users; the token in ``token_env`` is an operator's. Raises ``CommandError`` if there are none."""
     operator = User(name="mcp", tenant=tenant, role=Role.OPERATOR)
-    door = open_door(settings, users, {os.environ.get(token_env, ""): operator})
-    if not door.users and door.provider is None:
+    access = load_access_control(settings, users, {os.environ.get(token_env, ""): operator})
+    if not access.users and access.provider is None:
         raise CommandError(
             f"--transport http requires a token: set {token_env} to a long random string, add --users, "
             "or set COUNTERMAND_OIDC_ISSUER",
             USAGE,
         )
-    return door
+    return access

@@ -16,7 +16,7 @@ from countermand.agents.conversation.client import Chat
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_responder
-from countermand.cli.options.listening import UsersFile, listen_on, open_door, serve_http, url_of
+from countermand.cli.options.listening import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.terminal.streams import log_to_stderr
@@ -68,7 +68,7 @@ async def web(
     secret = _cookie_secret(settings)
     # Loopback needs a token too: it is open to every user of the machine.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
-    door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
+    access = load_access_control(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
     responder.start()
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
@@ -91,7 +91,7 @@ async def web(
             template=template,
             feed=feed,
             state_folder=settings.state_folder,
-            door=door,
+            access=access,
             secret=secret,
             sign_ins=stack.enter_context(closing(SignIns(log_location(settings)))),
             callback_secret=settings.callback_secret.get_secret_value(),

@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import CommandError
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.oidc import IdentityProvider
 from countermand.servers.access.users import Quotas, User, load_users, token_hash
 from countermand.settings import Settings
@@ -138,9 +138,9 @@ def url_of(listener: socket.socket, host: str = "") -> str:
 # The users of the commands that serve HTTP.
 
 
-def open_door(settings: Settings, file: Path | None, tokens: Mapping[str, User]) -> Door:
+def load_access_control(settings: Settings, file: Path | None, tokens: Mapping[str, User]) -> AccessControl:
     """Admit the users of the settings' identity provider, of a file, and of these tokens."""
     users = {token_hash(secret): user for secret, user in tokens.items() if secret} | (load_users(file) if file else {})
     secret = os.environ.get("COUNTERMAND_OIDC_CLIENT_SECRET", "")
     provider = IdentityProvider(settings, secret) if settings.oidc_issuer else None
-    return Door(users, Quotas(settings.requests_per_minute), provider)
+    return AccessControl(users, Quotas(settings.requests_per_minute), provider)

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from typing_extensions import override
 
 from countermand.saga.model.types import Principal
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.failures import response_to
 from countermand.servers.access.users import Denied, Permission, User
 
@@ -30,20 +30,20 @@ def caller() -> User | None:
 
 
 def http_config(
-    server: FastMCP, door: Door, tools: Mapping[str, Permission], tenant: str | None = None
+    server: FastMCP, access: AccessControl, tools: Mapping[str, Permission], tenant: str | None = None
 ) -> uvicorn.Config:
     """The configuration of ``serve_app`` for streamable HTTP at ``/mcp``.
 
     Args:
         server: The server.
-        door: Authenticates the users, who need ``INSPECT`` for every request.
+        access: Authenticates the users, who need ``INSPECT`` for every request.
         tools: The additional permission that each tool needs. A tool that is not listed can't be called.
         tenant: The only tenant that is served; by default each user's own.
     """
     server.add_middleware(_ToolRules(tools))
     app = server.http_app(
-        auth=_Verifier(door),
-        middleware=[HttpMiddleware(_admitting, door, tenant)],
+        auth=_Verifier(access),
+        middleware=[HttpMiddleware(_admitting, access, tenant)],
         stateless_http=True,
         json_response=True,
         host_origin_protection="auto",
@@ -53,26 +53,26 @@ def http_config(
 
 
 class _Verifier(TokenVerifier):
-    def __init__(self, door: Door) -> None:
+    def __init__(self, access: AccessControl) -> None:
         super().__init__()
-        self._door = door
+        self._access = access
 
     @override
     async def verify_token(self, token: str) -> AccessToken | None:
         try:
-            user = await self._door.identify(token)
+            user = await self._access.identify(token)
         except Denied:
             return None
         return AccessToken(token=token, client_id=f"{user.tenant}/{user.name}", scopes=[], claims=user.model_dump())
 
 
-def _admitting(app: ASGIApp, door: Door, tenant: str | None) -> ASGIApp:
+def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIApp:
     async def admit(scope: Scope, receive: Receive, send: Send) -> None:
         handle = app
         # The SDK rejects a request without a user.
         if scope["type"] == "http" and (user := caller()):
             try:
-                door.admit(user, Permission.INSPECT)
+                access.admit(user, Permission.INSPECT)
                 user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
             except Denied as error:
                 handle = response_to(error)

@@ -129,7 +129,7 @@ def check_may_revoke(call: Call, graph: ServedGraph) -> None:
 
 async def plan(call: Call, given: UserText) -> JsonValue:
     """Preview a request: return the steps that it would run, with their prices and undos."""
-    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    call.site.access.quotas.spend(call.user, MESSAGE_COST)
     result = await replace(call.site.template, tenant=call.user.tenant).plan(given.text, by=call.user.name)
     return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 

@@ -114,7 +114,7 @@ def guarded(
 
     async def respond(site: Site, request: Request) -> Response:
         call = Call(site, await user_of(site, request), request)
-        site.door.admit(call.user, permission)
+        site.access.admit(call.user, permission)
         given = await _read(request, model)
         if isinstance(given, Owned):
             await given.check(call, permission)

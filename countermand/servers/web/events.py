@@ -97,14 +97,14 @@ async def stream(call: Call, _given: Unread) -> Response:
     names = [*dict.fromkeys(call.request.query_params.getlist("topic"))][:MAX_TOPICS]
     sources = {name: await open_topic(call, name) for name in names}
     # Check the quota before the stream starts, while a refusal can still be sent as an HTTP status.
-    with call.site.door.quotas.stream(call.user):
+    with call.site.access.quotas.stream(call.user):
         return EventSourceResponse(_events(call, sources), sep="\n")
 
 
 async def _events(call: Call, sources: Mapping[str, Source]) -> AsyncGenerator[dict[str, str]]:
     check_user = partial(user_of, call.site, call.request)
     # The page then connects again, and gets the reason as an HTTP status.
-    with suppress(Denied, AuditError), call.site.door.quotas.stream(call.user):
+    with suppress(Denied, AuditError), call.site.access.quotas.stream(call.user):
         async with aclosing(call.site.topics.follow(sources, expires=call.user.expires, check=check_user)) as changes:
             async for change in changes:
                 head = json.dumps({"topic": change.topic, "key": change.key})

@@ -33,7 +33,7 @@ async def search(call: Call, given: Search) -> JsonValue:
 
 def with_account(call: Call, given: Search) -> Search:
     """A search with the account of the user that it names."""
-    return given.model_copy(update={"user": call.site.door.account_named(given.user) if given.user else None})
+    return given.model_copy(update={"user": call.site.access.account_named(given.user) if given.user else None})
 
 
 async def follow(client: Client, scope: Principal, given: Search, table: Table, *, with_errors: bool) -> None:

@@ -38,9 +38,9 @@ class Confirmed(OfJob):
 async def preview(call: Call, given: Selection) -> JsonValue:
     """Start a preview, and return its job."""
     check_may_revoke(call, call.site.template.graph)
-    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    call.site.access.quotas.spend(call.user, MESSAGE_COST)
     if _is_operator(call):
-        reach = {"user": call.site.door.account_named(given.user)} if given.user else {}
+        reach = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})

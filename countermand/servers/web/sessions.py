@@ -216,7 +216,7 @@ async def chat_of(call: Call, name: str) -> Chat:
         SessionClosed: It began with another graph.
     """
     chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
-    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    call.site.access.quotas.spend(call.user, MESSAGE_COST)
     await chat.check_unchanged(name)
     return chat
 

@@ -54,7 +54,7 @@ class _Session(BaseModel):
 async def user_of(site: Site, request: Request) -> User:
     """The user of a request, by its bearer token or else its cookie. Raises ``Denied``."""
     if "authorization" in request.headers:
-        return await site.door.identify(_bearer(request))
+        return await site.access.identify(_bearer(request))
     session = _session_of(site, request)
     if session is None:
         raise NotSignedIn("sign in, or send 'Authorization: Bearer TOKEN'")
@@ -71,21 +71,21 @@ def _session_of(site: Site, request: Request) -> _Session | None:
 def _current_user(site: Site, session: _Session) -> User | None:
     """A session's user, unless their token or their provider has been removed. A token's role may have changed."""
     if session.token is None:
-        return session.user if site.door.provider else None
-    user = site.door.users.get(session.token)
+        return session.user if site.access.provider else None
+    user = site.access.users.get(session.token)
     return user and user.model_copy(update={"expires": session.user.expires})
 
 
 async def methods(site: Site, _request: Request) -> Response:
     """List the ways to sign in that this server offers."""
-    return JSONResponse({"provider": site.door.provider is not None, "token": bool(site.door.users)})
+    return JSONResponse({"provider": site.access.provider is not None, "token": bool(site.access.users)})
 
 
 async def with_token(site: Site, request: Request) -> Response:
     """Exchange a valid bearer token for a session. A browser sends its cookie by itself, and no script can read it."""
-    user = await site.door.identify(_bearer(request))
+    user = await site.access.identify(_bearer(request))
     digest = token_hash(_bearer(request))
-    return await _with_session(JSONResponse({}), site, request, user, digest if digest in site.door.users else None)
+    return await _with_session(JSONResponse({}), site, request, user, digest if digest in site.access.users else None)
 
 
 async def to_provider(site: Site, request: Request) -> Response:
@@ -139,9 +139,9 @@ async def _returned_user(site: Site, request: Request) -> User:
 
 
 def _provider(site: Site) -> IdentityProvider:
-    if site.door.provider is None:
+    if site.access.provider is None:
         raise NotFound("identity provider")
-    return site.door.provider
+    return site.access.provider
 
 
 def _bearer(request: Request) -> str:

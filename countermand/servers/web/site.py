@@ -10,7 +10,7 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.packs import Simulator
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import User
 from countermand.servers.web.live import Topics
@@ -23,7 +23,7 @@ class Site:
     Attributes:
         template: The ``Chat`` whose graph, model and options are used for everything that the page starts.
         feed: The sessions' feed.
-        door: Authenticates users and enforces their quotas.
+        access: Authenticates users and enforces their quotas.
         secret: Signs the cookies.
         sign_ins: The sessions of the browsers that are signed in.
         callback_secret: Verifies callback URLs.
@@ -39,7 +39,7 @@ class Site:
 
     template: Chat
     feed: Feed
-    door: Door
+    access: AccessControl
     secret: str = field(repr=False)
     sign_ins: SignIns
     callback_secret: str = field(default="", repr=False)

@@ -88,7 +88,7 @@ async def check_policy(call: Call, batch_id: str) -> None:
 
 
 async def _read(call: Call, upload: Upload) -> Batch:
-    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    call.site.access.quotas.spend(call.user, MESSAGE_COST)
     file = io.BytesIO(upload.content.encode())
     batch = await asyncio.to_thread(read_batch, file, pack_of(call.site.client), name=upload.name)
     widening = [

@@ -15,7 +15,7 @@ from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cli.options.listening import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.sessions import TOOL_RULES
@@ -46,8 +46,8 @@ READ_FEED: JsonObject = {
 
 @pytest.fixture
 async def url(cache: ContextCache, feed: Feed) -> AsyncGenerator[str]:
-    door = Door({token_hash(TOKEN): User(name="ada", role=Role.VIEWER)}, Quotas(600))
-    config = http_config(create_server(Sessions(), cache, feed), door, TOOL_RULES)
+    access = AccessControl({token_hash(TOKEN): User(name="ada", role=Role.VIEWER)}, Quotas(600))
+    config = http_config(create_server(Sessions(), cache, feed), access, TOOL_RULES)
     with listen() as listener:
         async with serve_app(config, listener):
             yield f"{url_of(listener)}/mcp"

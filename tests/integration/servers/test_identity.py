@@ -13,10 +13,10 @@ from joserfc.jwk import ECKey, KeySet, OctKey
 from starlette.responses import JSONResponse
 
 from countermand.cli.commands.cluster import token
-from countermand.cli.options.listening import listen, open_door, serve_app, url_of
+from countermand.cli.options.listening import listen, load_access_control, serve_app, url_of
 from countermand.saga.model.accounts import issuer_mark
 from countermand.saga.model.types import JsonObject, Principal
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.oidc import ProviderUnavailable
 from countermand.servers.access.users import (
     Denied,
@@ -45,9 +45,9 @@ async def issuer() -> AsyncGenerator[str]:
 
 
 @pytest.fixture(scope="module")
-def door(issuer: str) -> Door:
+def access(issuer: str) -> AccessControl:
     settings = Settings(oidc_issuer=issuer, oidc_role_claim="realm.roles", oidc_tenant_claim="https://a.example/org")
-    return open_door(settings, None, {})
+    return load_access_control(settings, None, {})
 
 
 def issued(issuer: str, changes: JsonObject, key: ECKey | OctKey = KEY, kid: str = "ours") -> str:
@@ -57,17 +57,17 @@ def issued(issuer: str, changes: JsonObject, key: ECKey | OctKey = KEY, kid: str
     return jwt.encode(header, {name: value for name, value in claims.items() if value is not None}, key)
 
 
-async def test_user_role_and_tenant_come_from_claims(door: Door, issuer: str) -> None:
-    user = await door.identify(issued(issuer, {}))
+async def test_user_role_and_tenant_come_from_claims(access: AccessControl, issuer: str) -> None:
+    user = await access.identify(issued(issuer, {}))
 
     assert (user.name, user.role, user.tenant) == (f"ada{issuer_mark(issuer)}", Role.APPROVER, "acme")
 
 
 @pytest.mark.parametrize("name", ["ada", "a" * 64])
 async def test_namesakes_of_different_issuers_do_not_reach_each_others_orders(
-    door: Door, issuer: str, name: str
+    access: AccessControl, issuer: str, name: str
 ) -> None:
-    user = await door.identify(issued(issuer, {"sub": name, "realm": {"roles": "customer"}}))
+    user = await access.identify(issued(issuer, {"sub": name, "realm": {"roles": "customer"}}))
 
     user.check(Permission.VIEW, Principal(user=account_of(issuer, name), tenant="acme"), "order")
     for namesake in name, account_of("https://other.example", name):
@@ -75,12 +75,12 @@ async def test_namesakes_of_different_issuers_do_not_reach_each_others_orders(
             user.check(Permission.VIEW, Principal(user=namesake, tenant="acme"), "order")
 
 
-async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(door: Door, issuer: str) -> None:
-    ada = await door.identify(issued(issuer, {"sub": "ada@example.com"}))
+async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(access: AccessControl, issuer: str) -> None:
+    ada = await access.identify(issued(issuer, {"sub": "ada@example.com"}))
 
     assert "example" not in ada.name
-    assert door.account_named("ada@example.com") == door.account_named(ada.name) == ada.name
-    assert (await door.identify(issued(issuer, {"sub": ada.name}))).name != ada.name
+    assert access.account_named("ada@example.com") == access.account_named(ada.name) == ada.name
+    assert (await access.identify(issued(issuer, {"sub": ada.name}))).name != ada.name
 
 
 @pytest.mark.parametrize(
@@ -99,14 +99,14 @@ async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(door: 
         ({"https://a.example/org": ["acme", "globex"]}, 403),
     ],
 )
-async def test_wrong_claims_are_refused(door: Door, issuer: str, changes: JsonObject, status: int) -> None:
+async def test_wrong_claims_are_refused(access: AccessControl, issuer: str, changes: JsonObject, status: int) -> None:
     with pytest.raises(Denied) as refusal:
-        await door.identify(issued(issuer, changes))
+        await access.identify(issued(issuer, changes))
 
     assert refusal.value.status == status
 
 
-async def test_what_the_provider_has_not_signed_is_refused(door: Door, issuer: str) -> None:
+async def test_what_the_provider_has_not_signed_is_refused(access: AccessControl, issuer: str) -> None:
     header, claims, signature = issued(issuer, {}).split(".")
     headers = (b'{"alg":"none"}', b'{"alg":"none","kid":"ours"}', b'{"alg":[]}', b'["alg"]', b"[" * 5000)
     for forged in (
@@ -119,25 +119,25 @@ async def test_what_the_provider_has_not_signed_is_refused(door: Door, issuer: s
         *("", ".", "é.é.é", "a.b.c.d.e"),
     ):
         with pytest.raises(NotSignedIn):
-            await door.identify(forged)
+            await access.identify(forged)
 
 
 async def test_without_its_provider_no_token_passes() -> None:
     gone = "http://127.0.0.1:1"
     with pytest.raises(ProviderUnavailable):
-        await open_door(Settings(oidc_issuer=gone), None, {}).identify(issued(gone, {}))
+        await load_access_control(Settings(oidc_issuer=gone), None, {}).identify(issued(gone, {}))
 
 
 async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     token("007", role=Role.VIEWER, tenant="no", json_output=True)
     made, file = json.loads(capsys.readouterr().out), tmp_path / "users.yaml"
     file.write_text(made["line"])
-    door = open_door(Settings(), file, {})
+    access = load_access_control(Settings(), file, {})
 
     assert made["token"] not in made["line"]
-    assert await door.identify(made["token"]) == User(name="007", tenant="no", role=Role.VIEWER)
+    assert await access.identify(made["token"]) == User(name="007", tenant="no", role=Role.VIEWER)
     with pytest.raises(NotSignedIn):
-        await door.identify(next(iter(door.users)))
+        await access.identify(next(iter(access.users)))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Every role, as the owner of something, as another user of its tenant, and as the owner's namesake in another."""
 
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 
 EVERYONE = frozenset(f"{role}-{relation}" for role in Role for relation in ("own", "other", "foreign"))
@@ -11,15 +11,15 @@ def callers(roles: str, relations: str = "own other") -> frozenset[str]:
     return frozenset(f"{role}-{relation}" for role in roles.split() for relation in relations.split())
 
 
-def door_of(tenant: str, *, per_minute: int = 10**6) -> Door:
-    """The door for all callers, where the owner is ``ada`` of this tenant."""
+def access_for(tenant: str, *, per_minute: int = 10**6) -> AccessControl:
+    """The access control for all callers, where the owner is ``ada`` of this tenant."""
     people = {"own": ("ada", tenant), "other": ("bob", tenant), "foreign": ("ada", f"not-{tenant}")}
     users = {
         token_hash(f"{role}-{relation}"): User(name=name, tenant=home, role=role)
         for role in Role
         for relation, (name, home) in people.items()
     }
-    return Door(users, Quotas(per_minute))
+    return AccessControl(users, Quotas(per_minute))
 
 
 def bearer(caller: str) -> dict[str, str]:

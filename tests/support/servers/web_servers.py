@@ -23,7 +23,7 @@ from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
@@ -84,11 +84,11 @@ async def serve(site: Site, port: int = 0) -> AsyncGenerator[str]:
 
 
 @asynccontextmanager
-async def with_policy(served: Served, policy: Policy, door: Door | None = None) -> AsyncGenerator[Served]:
+async def with_policy(served: Served, policy: Policy, access: AccessControl | None = None) -> AsyncGenerator[Served]:
     """Another server for the same workers, whose graph has this policy."""
     template = served.site.template
     graph = template.graph.model_copy(update={"policy": policy})
-    site = replace(served.site, template=replace(template, graph=graph), door=door or served.site.door)
+    site = replace(served.site, template=replace(template, graph=graph), access=access or served.site.access)
     async with serve(site) as url:
         yield Served(url, site, served.world)
 
@@ -129,7 +129,7 @@ async def site(
             template=template,
             feed=feed,
             state_folder=tmp_path,
-            door=Door({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
+            access=AccessControl({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
             secret=uuid.uuid4().hex,
             sign_ins=stack.enter_context(closing(SignIns(tmp_path / LOG_FILE))),
             simulator=await stack.enter_async_context(aclosing(WorldSimulator(world.url))),

@@ -11,7 +11,7 @@ from pydantic import JsonValue
 
 from countermand import Policy
 from countermand.agents.conversation.state import TurnTicket
-from tests.support.servers.callers import EVERYONE, bearer, door_of
+from tests.support.servers.callers import EVERYONE, access_for, bearer
 from tests.support.servers.web_servers import Served, with_policy
 
 
@@ -68,7 +68,7 @@ class Shop:
 async def shop(served: Served) -> AsyncGenerator[Shop]:
     tenant = f"acme-{uuid.uuid4().hex[:8]}"
     async with (
-        with_policy(served, Policy(approvals={"authorize_payment": "always"}), door_of(tenant)) as strict,
+        with_policy(served, Policy(approvals={"authorize_payment": "always"}), access_for(tenant)) as strict,
         httpx2.AsyncClient(base_url=strict.url, timeout=120) as http,
     ):
         yield Shop(strict, http, tenant)

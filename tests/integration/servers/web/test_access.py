@@ -30,7 +30,7 @@ from countermand.servers.web.events import TOPICS
 from countermand.testing.servers import until
 from tests.support.contexts import settled_context
 from tests.support.sagas.planned_orders import ORDER_PLAN
-from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
+from tests.support.servers.callers import EVERYONE, access_for, bearer, callers
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import Served, with_policy
 from tests.support.servers.web_shop import Shop
@@ -101,7 +101,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
 async def test_only_its_customer_and_operators_reach_a_revocation(served: Served) -> None:
     tenant = f"acme-{uuid.uuid4().hex[:8]}"
     async with (
-        with_policy(served, Policy(), door_of(tenant)) as own,
+        with_policy(served, Policy(), access_for(tenant)) as own,
         httpx2.AsyncClient(base_url=own.url, timeout=120) as http,
     ):
         shop = Shop(own, http, tenant)
@@ -169,7 +169,7 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
         server = create_server(TemporalSessions(shop.served.client, conversations), ContextCache(redis), Feed(redis))
         assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
         listener = stack.enter_context(listen())
-        config = http_config(server, shop.served.site.door, TOOL_RULES)
+        config = http_config(server, shop.served.site.access, TOOL_RULES)
         await stack.enter_async_context(serve_app(config, listener))
         await until(TemporalSessions(shop.served.client, conversations, tenant=shop.tenant).list_sessions)
 
@@ -238,7 +238,7 @@ async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, serv
     file: JsonObject = {"name": "a.jsonl", "content": json.dumps({"text": served.order(), "model": "stub:twice"})}
     assert "the server chooses it" in (await shop.post("/api/batches", file, "operator-own")).text
 
-    async with with_policy(served, Policy(), shop.served.site.door) as earlier:
+    async with with_policy(served, Policy(), shop.served.site.access) as earlier:
         (await shop.post(f"{earlier.url}/api/say", message)).raise_for_status()
     assert "start a new one" in (await shop.post("/api/say", {**message, "text": "yes"})).text
     assert await served.world.ledger() == []
@@ -251,7 +251,7 @@ async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
         assert answer.json()["name"] == "ada"
     assert (await shop.post("/api/plan", {"text": "a" * 2**20})).status_code == 413
 
-    async with with_policy(served, Policy(), door_of(shop.tenant, per_minute=1)) as tight:
+    async with with_policy(served, Policy(), access_for(shop.tenant, per_minute=1)) as tight:
         order = ("viewer-own", "viewer-own", "viewer-other")
         answers = [await shop.http.get(f"{tight.url}/api/me", headers=bearer(caller)) for caller in order]
     assert [answer.status_code for answer in answers] == [200, 429, 200]

@@ -74,9 +74,9 @@ async def approve_and_resume(served: Served, session: str) -> None:
 
 async def test_streams_end_with_their_token_although_nothing_happens(served: Served) -> None:
     # The token must outlast the start of the server and the first event, which take over a second on a busy machine.
-    door, soon = served.site.door, {"expires": time.time() + 5}
-    door = replace(door, users={name: user.model_copy(update=soon) for name, user in door.users.items()})
-    async with with_policy(served, Policy(), door) as expiring, httpx2.AsyncClient(headers=HEADERS) as client:
+    access, soon = served.site.access, {"expires": time.time() + 5}
+    access = replace(access, users={name: user.model_copy(update=soon) for name, user in access.users.items()})
+    async with with_policy(served, Policy(), access) as expiring, httpx2.AsyncClient(headers=HEADERS) as client:
         live = await client.get(f"{expiring.url}/api/live?topic=approvals")
         *_, last = await run_agent(expiring, f"agui-{uuid.uuid4().hex[:8]}", say(served.order()))
 

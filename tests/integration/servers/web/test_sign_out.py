@@ -10,7 +10,7 @@ from sqlalchemy import select
 
 from countermand.saga.audit.database import SignInRow, read_log
 from countermand.saga.audit.log import LOG_FILE
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import token_hash
 from tests.support.servers.callers import bearer
@@ -49,7 +49,7 @@ async def test_a_session_needs_its_signed_cookie_and_ends_with_its_token(served:
 
     for forged in listed, TOKEN:
         assert await status_at(served.url, {"cookie": f"countermand={forged}"}) == 401
-    async with serve(replace(served.site, door=Door({}, served.site.door.quotas))) as without_token:
+    async with serve(replace(served.site, access=AccessControl({}, served.site.access.quotas))) as without_token:
         assert await status_at(without_token, browser) == 401
 
 

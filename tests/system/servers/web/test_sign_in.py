@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import Browser, Page, expect
 
 from countermand import Policy
-from countermand.servers.access.door import Door
+from countermand.servers.access.control import AccessControl
 from countermand.servers.access.oidc import IdentityProvider
 from countermand.servers.access.users import Quotas
 from countermand.settings import Settings
@@ -21,14 +21,16 @@ expect.set_options(timeout=DEADLINE)
 
 
 @pytest.fixture
-def door() -> Generator[Door]:
+def access() -> Generator[AccessControl]:
     tenant, roles = f"acme-{uuid.uuid4().hex[:8]}", {"ada": "customer", "bob": "customer", "grace": "approver"}
     with oidc_provider({name: {"role": role, "tenant": tenant} for name, role in roles.items()}) as issuer:
         settings = Settings(oidc_issuer=issuer)
-        yield Door({}, Quotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
+        yield AccessControl({}, Quotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
 
 
-async def test_two_customers_order_at_once_and_see_only_their_own(browser: Browser, served: Served, door: Door) -> None:
+async def test_two_customers_order_at_once_and_see_only_their_own(
+    browser: Browser, served: Served, access: AccessControl
+) -> None:
     async def signed_in(name: str) -> Page:
         context = await stack.enter_async_context(await browser.new_context(base_url=shop.url, reduced_motion="reduce"))
         context.set_default_timeout(DEADLINE)
@@ -49,7 +51,7 @@ async def test_two_customers_order_at_once_and_see_only_their_own(browser: Brows
         await expect(page.locator("#header li")).to_have_text(["Chat", "Orders"])
 
     async with (
-        with_policy(served, Policy(approvals={"capture_payment": "always"}), door) as shop,
+        with_policy(served, Policy(approvals={"capture_payment": "always"}), access) as shop,
         AsyncExitStack() as stack,
     ):
         ada, bob, grace = [await signed_in(name) for name in ("ada", "bob", "grace")]
@@ -78,8 +80,14 @@ async def test_two_customers_order_at_once_and_see_only_their_own(browser: Brows
         await expect(ada.locator(".login")).to_be_visible()
 
 
-async def test_a_sign_in_works_once_and_only_in_the_browser_that_began_it(served: Served, door: Door) -> None:
-    async with with_policy(served, Policy(), door) as shop, httpx2.AsyncClient() as bob, httpx2.AsyncClient() as victim:
+async def test_a_sign_in_works_once_and_only_in_the_browser_that_began_it(
+    served: Served, access: AccessControl
+) -> None:
+    async with (
+        with_policy(served, Policy(), access) as shop,
+        httpx2.AsyncClient() as bob,
+        httpx2.AsyncClient() as victim,
+    ):
         await victim.get(f"{shop.url}/auth/login")
         form = (await bob.get(f"{shop.url}/auth/login")).headers["location"]
         callback = (await bob.post(form, data={"sub": "bob"})).headers["location"]

@@ -8,7 +8,7 @@ from countermand.servers.access.users import NotSignedIn, Permission, Quotas, Us
 
 
 @dataclass(frozen=True)
-class Door:
+class AccessControl:
     """Authenticates a server's users, and checks their roles and quotas.
 
     Attributes:
