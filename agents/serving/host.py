@@ -38,8 +38,8 @@ class HostedGraph:
     """A graph that workers run.
 
     Attributes:
-        begin: Begins its transactions; by default they are those of the plugin's workers.
-        loop: The event loop to which its clients are bound, if an async factory has built it.
+        begin: Begins the graph's transactions. By default, they use the engine of the plugin's workers.
+        loop: If an async factory has built the graph, the event loop to which the graph's clients are bound.
     """
 
     graph: "Graph"
@@ -72,9 +72,14 @@ class GraphHost:
 
     @asynccontextmanager
     async def hosting(self, client: Client) -> AsyncGenerator[None]:
-        """Surround a worker. Runs see the context variables of this block, and all is stopped after the last one."""
-        workers = self._workers or _Workers(client, copy_context())
-        self._workers = workers
+        """Keep what graphs need alive while a worker runs in this block.
+
+        Several workers can be in such blocks at once. Graphs see the context variables of the first block, and their
+        loops and engine are stopped when the last block ends.
+        """
+        if self._workers is None:
+            self._workers = _Workers(client, copy_context())
+        workers = self._workers
         workers.count += 1
         try:
             yield
@@ -95,32 +100,41 @@ class GraphHost:
             return await runner.run(given)
 
     async def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
+        """Return the runner of a graph. The first turn that needs the graph loads it and starts the runner."""
         workers = self._workers
         if workers is None:
             raise ApplicationError("the worker is stopping")
         async with workers.loading:
             if name not in self._added:
-                if name != self._pack.graph_name:
-                    raise CountermandError(f"the worker does not have the graph {name}: load its pack there too")
-                # Importing LangChain's agents takes a second, and clients and most workers never need them.
-                self.add(name, HostedGraph(await asyncio.to_thread(self._pack.load_graph)))
+                await self._load_from_pack(name)
             hosted = self._added[name]
-            if id(hosted.graph) not in workers.runners:
-                workers.runners[id(hosted.graph)] = self._start_runner(workers, hosted, lease)
-            return workers.runners[id(hosted.graph)]
+            # Runners are not kept by name, because ``add`` can give the name to another graph.
+            graph_id = id(hosted.graph)
+            if graph_id not in workers.runners:
+                workers.runners[graph_id] = self._start_runner(workers, hosted, lease)
+            return workers.runners[graph_id]
+
+    async def _load_from_pack(self, name: str) -> None:
+        if name != self._pack.graph_name:
+            raise CountermandError(f"the worker does not have the graph {name}: load its pack there too")
+        # This is done late, because importing LangChain's agents takes a second, and most workers never need them.
+        graph = await asyncio.to_thread(self._pack.load_graph)
+        self.add(name, HostedGraph(graph))
 
     def _start_runner(self, workers: "_Workers", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
         from countermand.agents.serving.runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
 
-        begin = hosted.begin or self._begin_on(workers, lease)
+        begin = hosted.begin or self._default_begin(workers, lease)
         return GraphRunner(hosted.graph, begin, self._conversations, self._feed, workers.context, loop=hosted.loop)
 
-    def _begin_on(self, workers: "_Workers", lease: timedelta) -> "Begin":
+    def _default_begin(self, workers: "_Workers", lease: timedelta) -> "Begin":
+        """Return the function that begins transactions for a graph which no ``Countermand`` has brought along."""
         from countermand.agents.calls.recorder import Recorder  # noqa: PLC0415 - as above
         from countermand.agents.calls.transaction import Transaction  # noqa: PLC0415
 
-        engine = workers.engine or _WorkerEngine(workers.client, self._pack, workers.context)
-        workers.engine = engine
+        if workers.engine is None:
+            workers.engine = _WorkerEngine(workers.client, self._pack, workers.context)
+        engine = workers.engine
         engine.prices = self.prices
         engine.model_rate = self.model_rate
         engine.limits_models = self.model_rate is not None
@@ -158,7 +172,7 @@ class _WorkerEngine(Engine):
         return future
 
     async def close(self) -> None:
-        """Stop its worker, and what the runs that were given up have left behind."""
+        """Stop the engine's worker, and cancel the work that lost runs have left behind."""
         await asyncio.gather(self._worker.shutdown(), self._working)
         for future in self._submitted.copy():
             future.cancel()
@@ -166,7 +180,13 @@ class _WorkerEngine(Engine):
 
 @dataclass
 class _Workers:
-    """What the running workers of a plugin share. ``runners`` has one for each graph, by the graph's ``id``."""
+    """What the running workers of a plugin share.
+
+    Attributes:
+        count: How many workers are running.
+        runners: The runner of each graph, by the graph's ``id``.
+        loading: Held while a graph is loaded, so that concurrent turns don't start two runners for it.
+    """
 
     client: Client
     context: Context

@@ -15,11 +15,11 @@ from typing import TypeVar
 T = TypeVar("T")
 
 _THREADS = 2_000
-"""Two for each run of a worker: a sync node holds one while it waits for a model, and its checkpoints need another."""
+"""Two threads for each run: a sync node holds one while it waits for a model, and its checkpoints need another."""
 
 
 class GraphLoop:
-    """Starts with its creation, and runs until it is closed."""
+    """An event loop that starts when it is created, and runs until it is closed."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -49,6 +49,10 @@ class GraphLoop:
             task.add_done_callback(ended.set_result)
             started.set_result(task)
 
+        def cancel() -> None:
+            # The loop runs its callbacks in order, so ``start`` has set the result by now.
+            started.result().cancel()
+
         self._loop.call_soon_threadsafe(start)
         outcome = asyncio.wrap_future(ended)
         while not outcome.done():
@@ -56,7 +60,7 @@ class GraphLoop:
                 await asyncio.wait([outcome])
             except asyncio.CancelledError:
                 on_cancel()
-                self._loop.call_soon_threadsafe(lambda: started.result().cancel())
+                self._loop.call_soon_threadsafe(cancel)
         return outcome.result()
 
     def _run_forever(self) -> None:

@@ -1,4 +1,14 @@
-"""Runs a served graph as the client of its turn's saga. A turn starts a new run after each wait or lost worker."""
+"""Runs a served graph as the client of its turn's saga.
+
+A turn can take days, and must outlive its workers. So the turn (``GraphTurn``) is a series of *runs*, each of them one
+activity. A run continues from the checkpoint at which the previous one stopped::
+
+    run 1    gets the user's message, calls book(flight), and stops, because book(hotel) needs an approval
+    run 2    starts after the approval, calls book(hotel), and is lost with its worker
+    run 3    looks up the last checkpoint, gets the recorded result of book(hotel), and commits
+
+``GraphRunner`` has what all runs of a graph share in a process. ``_Run`` is one run.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -18,7 +28,6 @@ from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
 from langgraph.store.base import BaseStore, Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
-from langgraph.types import StateSnapshot
 from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
@@ -51,12 +60,12 @@ class GraphRunner:
     """Runs one graph on an event loop of its own. Any process that serves the graph can continue any of its turns.
 
     Args:
-        graph: The graph. It is wrapped if it is not yet.
-        begin: Begins a transaction of the application that serves it.
-        conversations: Has the threads, unless the graph has a checkpointer that outlives this process.
-        feed: Gets the words of its answers.
+        graph: The graph to serve. A graph that is not wrapped yet gets wrapped.
+        begin: Begins a transaction of the application that serves the graph.
+        conversations: Stores the threads, unless the graph has a checkpointer that outlives this process.
+        feed: Receives the words of the graph's answers as they are produced.
         context: The context variables that the graph's code sees.
-        loop: The event loop to use in place of its own.
+        loop: The event loop to run the graph on. By default, the runner starts a new loop.
 
     Raises:
         CountermandError: The graph can't hold a conversation.
@@ -82,7 +91,7 @@ class GraphRunner:
         self.has_breakpoints = _has_breakpoints(self.graph)
         self.loop = loop or GraphLoop()
         self._owns_loop = loop is None
-        self._stores = defaultdict[str, BaseStore](_ProcessStore)
+        self._fallback_stores = defaultdict[str, BaseStore](_ProcessStore)
 
     async def run(self, given: RunInput) -> RunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
@@ -94,10 +103,12 @@ class GraphRunner:
 
     def store_for(self, tenant: str) -> BaseStore:
         """The graph's store for long-term memory. A graph that was written for LangGraph's server has none."""
-        return self._stores[tenant] if self.graph.store is None else self.graph.store
+        if self.graph.store is not None:
+            return self.graph.store
+        return self._fallback_stores[tenant]
 
     def close(self) -> None:
-        """Stop its own event loop."""
+        """Stop the event loop, if this runner has started it."""
         if self._owns_loop:
             self.loop.close()
 
@@ -109,13 +120,14 @@ class _ProcessStore(InMemoryStore):
 
     @override
     def batch(self, ops: Iterable[Op]) -> list[Result]:
-        return super().batch(self._noted(ops))
+        return super().batch(self._warn_at_first_write(ops))
 
     @override
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
-        return await super().abatch(self._noted(ops))
+        return await super().abatch(self._warn_at_first_write(ops))
 
-    def _noted(self, ops: Iterable[Op]) -> list[Op]:
+    def _warn_at_first_write(self, ops: Iterable[Op]) -> list[Op]:
+        """Return the operations as a list, because looking at them may use up an iterator."""
         operations = [*ops]
         if not self._has_warned and any(isinstance(operation, PutOp) for operation in operations):
             self._has_warned = True
@@ -135,7 +147,9 @@ def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> "Bas
 def _has_breakpoints(graph: Any) -> bool:  # noqa: ANN401 - LangGraph's graphs have no common public type
     """Whether the graph or a subgraph has a breakpoint, which any run that continues the thread would pass."""
     graphs: list[Any] = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
-    return any(getattr(each, f"interrupt_{when}_nodes", None) for each in graphs for when in ("before", "after"))
+    return any(
+        getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None) for each in graphs
+    )
 
 
 class _Drain(RunControl):
@@ -176,37 +190,50 @@ class _Run:
         self._output = Output()
 
     async def run(self) -> RunOutput:
-        given = self._given
+        resume_from = await self._checkpoint_of_previous_run()
+        self._served.continues = bool(resume_from)
+        saver = await self._open_thread(resume_from)
+        graph_input = await self._graph_input(saver)
+
+        output = await self._run_graph(graph_input)
+
         store = self._runner.checkpointer
-        head = given.checkpoint
-        if head is None:
-            await asyncio.sleep(TAKEOVER_DELAY)
-            head = await asyncio.to_thread(last_checkpoint, store, self._thread, given.name)
-        self._served.continues = bool(head)
-        saver = await self._open_thread(head)
-        if not head:
-            first = await self._first_input(has_thread=bool(saver.head))
-        elif given.answers:
-            # A graph's state does not show the questions of its error handlers.
-            paused = await saver.aget_tuple(self._config)
-            first = resumption(given.answers, pending_interrupts(paused) if paused else ())
-        else:
-            first = None
-        output = await self._run_graph(first)
-        if self._turn.session is None and output.waits is None and isinstance(store, SqlSaver):
+        is_last_run = output.waits is None
+        if is_last_run and self._turn.session is None and isinstance(store, SqlSaver):
+            # A batch line or a dry run has no next turn, so its thread can be erased.
             await asyncio.to_thread(store.retire, self._thread)
+
         thread = ThreadState(
             checkpoint=saver.head,
             digest=await self._cache_checkpoint(saver) if output.is_complete else "",
             values=shown_values(self._graph, self._output.values),
         )
-        messages = added_messages(self._output.values, given.name)
+        messages = added_messages(self._output.values, self._given.name)
         return output.model_copy(update={"messages": tuple(messages), "thread": thread})
 
+    async def _checkpoint_of_previous_run(self) -> str:
+        """Return the id of the checkpoint at which the turn's previous run stopped; empty if there is none."""
+        if self._given.checkpoint is not None:
+            return self._given.checkpoint
+        # The previous run was lost, so it has not reported its checkpoint. It may even be writing one now.
+        await asyncio.sleep(TAKEOVER_DELAY)
+        return await asyncio.to_thread(last_checkpoint, self._runner.checkpointer, self._thread, self._given.name)
+
+    async def _graph_input(self, saver: RunSaver) -> object:
+        """Return the user's message, or the answers to the graph's interrupts, or None to simply continue."""
+        if not self._served.continues:
+            return await self._first_input(has_thread=bool(saver.head))
+        if not self._given.answers:
+            return None
+        # The interrupts come from the checkpoint, because a graph's state omits those of its error handlers.
+        paused = await saver.aget_tuple(self._config)
+        interrupts = pending_interrupts(paused) if paused else ()
+        return resumption(self._given.answers, interrupts)
+
     def _begin(self) -> Transaction:
-        """The transaction of this run, which belongs to the turn's saga."""
+        """Begin the transaction of this run, and attach it to the turn's saga, which exists already."""
         wrapping = self._runner.wrapping
-        # An earlier release than this worker's may have begun the turn.
+        # An earlier release may have begun the turn, so its policy may name tools that have been renamed since.
         policy = self._turn.graph.policy.renamed(namesakes.new_names())
         if wrapping.options.policy and not self._turn.graph.replaces_policy:
             policy = policy.extended(wrapping.options.policy)
@@ -214,6 +241,7 @@ class _Run:
         if self._given.has_committed:
             # A check that has let the saga commit must not be repeated.
             options = replace(options, check=None)
+
         start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
         transaction = wrapping.begin(options)
         transaction.remote = RemoteSaga(transaction.engine, self._saga.id, start)
@@ -222,22 +250,25 @@ class _Run:
         transaction.served = self._served
         return transaction
 
-    async def _open_thread(self, head: str) -> RunSaver:
-        """Give the graph a checkpointer that begins at ``head``, or else where the last turn has ended."""
-        start = self._turn.thread
+    async def _open_thread(self, resume_from: str) -> RunSaver:
+        """Give the graph a checkpointer that begins at ``resume_from``, or else where the last turn has ended."""
+        last_turn = self._turn.thread
         cache = self._runner.conversations.cache
         cached = None
-        if cache is not None and start.digest and not head:
-            cached = await cache.for_tenant(self._tenant).snapshot(self._thread, start.digest)
+        # The cache has only the checkpoints with which turns have ended.
+        if cache is not None and last_turn.digest and not resume_from:
+            cached = await cache.for_tenant(self._tenant).snapshot(self._thread, last_turn.digest)
+
         saver = RunSaver(
             self._runner.checkpointer,
             self._thread,
             self._given.name,
             self._ahead,
-            head=head or start.checkpoint,
+            head=resume_from or last_turn.checkpoint,
             cached=cached,
         )
-        if saver.head and cached is None and await saver.aget_tuple(self._config) is None:
+        must_be_in_store = bool(saver.head) and cached is None
+        if must_be_in_store and await saver.aget_tuple(self._config) is None:
             raise ApplicationError(EXPIRED, non_retryable=True)
         self._graph.checkpointer = saver
         return saver
@@ -253,20 +284,22 @@ class _Run:
         await cache.for_tenant(self._tenant).put_snapshot(snapshot)
         return snapshot.digest
 
-    async def _state(self) -> StateSnapshot:
-        return await self._graph.aget_state(self._config)
-
     async def _first_input(self, *, has_thread: bool) -> dict[str, Any]:
         """Build a turn's input: the messages that the thread lacks, then the user's."""
-        turn = self._turn
-        kept: list[AnyMessage] = []
+        messages: list[AnyMessage] = []
         if has_thread and isinstance(self._graph.channels["messages"], LastValue):
-            kept = (await self._state()).values.get("messages", [])
-        *others, last = provider_messages([*await self._untold(), user_message(turn.text, turn.attachments)])
-        said = [*others, last.model_copy(update={"id": self._given.name})]
-        return {"messages": [*kept, *[await self._runner.files.inline(message, self._tenant) for message in said]]}
+            # This field has no reducer, so the input replaces the thread's messages, and has to repeat them.
+            state = await self._graph.aget_state(self._config)
+            messages.extend(state.values.get("messages", []))
 
-    async def _untold(self) -> Sequence[AnyMessage]:
+        missing = await self._messages_missing_from_thread()
+        new = provider_messages([*missing, user_message(self._turn.text, self._turn.attachments)])
+        # By this id, ``added_messages`` finds where the turn's answer begins.
+        new[-1] = new[-1].model_copy(update={"id": self._given.name})
+        messages += [await self._runner.files.inline(message, self._tenant) for message in new]
+        return {"messages": messages}
+
+    async def _messages_missing_from_thread(self) -> Sequence[AnyMessage]:
         """The messages since the thread's checkpoint: those of turns that were rolled back, and notices."""
         count = self._turn.said - self._turn.thread.messages
         if self._turn.context is None or count <= 0:
@@ -276,33 +309,55 @@ class _Run:
             raise ApplicationError(EXPIRED, non_retryable=True)
         return from_json(context.messages[-count:])
 
-    async def _run_graph(self, first: object) -> RunOutput:
+    async def _run_graph(self, graph_input: object) -> RunOutput:
         """Run the graph and return how it ended. Raises if the run was abandoned, or its saga could not be reached."""
-        given, transaction = self._given, self._transaction
+        given = self._given
         if given.has_committed and not self._served.continues:
+            # The lost run has committed, but left no checkpoint. Starting over would repeat its work.
             return RunOutput()
-        may_be_at_breakpoint = self._served.continues and self._runner.has_breakpoints
-        if may_be_at_breakpoint and not (given.has_waited or given.has_committed):
+        if self._may_skip_breakpoint():
             return RunOutput(waits=waits_of([]))
         if given.client > 1:
-            transaction.memo.load(await self._saga.query(GraphTurn.progress))
-            transaction.memo.paused.clear()
-            if given.checkpoint is None:
-                # The lost run may have taken the paused tasks to their end, and has not told its saga.
-                transaction.memo.unfinished.dismiss_waiting(self._served.name)
-        error = await self._stream(first)
-        state = transaction.state
-        if self._served.is_lost or not (isinstance(state, Finished) and (state.paused or state.report)):
-            # The saga has not heard of this error, as after an outage, and lets another run try.
+            await self._load_progress()
+
+        error = await self._stream(graph_input)
+
+        state = self._transaction.state
+        if self._served.is_lost or not isinstance(state, Finished) or not (state.paused or state.report):
+            # The saga has not heard of this error, as after an outage. Failing the activity lets another run try.
             raise error or CountermandError("the graph stopped without ending its saga")
         if not state.paused:
-            return RunOutput(is_complete=error is None, seen=transaction.reads.state())
-        waits = Waits() if isinstance(error, GraphDrained) else waits_of(self._output.interrupts)
-        # A graph that interrupts itself has chosen to repeat that node.
-        await asyncio.to_thread(self._ahead.task_saved if waits.questions else self._ahead.may_write)
-        return RunOutput(waits=waits, seen=transaction.reads.state())
+            return RunOutput(is_complete=error is None, seen=self._transaction.reads.state())
+        return await self._paused_output(error)
 
-    async def _stream(self, first: object) -> BaseException | None:
+    def _may_skip_breakpoint(self) -> bool:
+        """Whether the previous run may have stopped at a breakpoint, and no person has been asked about it yet."""
+        if self._given.has_waited or self._given.has_committed:
+            return False
+        return self._served.continues and self._runner.has_breakpoints
+
+    async def _load_progress(self) -> None:
+        """Load what earlier runs have stored in the saga, so that their calls are not made again."""
+        memo = self._transaction.memo
+        memo.load(await self._saga.query(GraphTurn.progress))
+        memo.paused.clear()
+        previous_run_was_lost = self._given.checkpoint is None
+        if previous_run_was_lost:
+            # That run may have finished the paused tasks without telling its saga.
+            memo.unfinished.dismiss_waiting(self._served.name)
+
+    async def _paused_output(self, error: BaseException | None) -> RunOutput:
+        """Return what a paused run waits for, once the saga knows whether the next run can safely continue it."""
+        worker_exits = isinstance(error, GraphDrained)
+        waits = Waits() if worker_exits else waits_of(self._output.interrupts)
+        if waits.questions:
+            # A graph that interrupts itself has chosen to repeat that node, with any undeclared tools in it.
+            await asyncio.to_thread(self._ahead.all_tasks_saved)
+        else:
+            await asyncio.to_thread(self._ahead.may_write)
+        return RunOutput(waits=waits, seen=self._transaction.reads.state())
+
+    async def _stream(self, graph_input: object) -> BaseException | None:
         """Run the graph on its own loop, where its code does not see the activity. Returns the error that ends it."""
         # The worker's interceptors may watch the run, as for traces.
         callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
@@ -315,13 +370,17 @@ class _Run:
         wrapping = replace(self._runner.wrapping, options=self._transaction.options, on_rollback="raise", begin=begin)
         # The overloads of ``astream`` don't know the argument ``_wrapping``.
         graph: Any = self._graph
+        stream_modes = ["values", "updates"]
+        if self._turn.session:
+            # Only a conversation has a user who reads the words as they arrive.
+            stream_modes.append("messages")
 
         async def read() -> None:
             with tracing_context(**traced):
                 chunks: AsyncIterator[Any] = graph.astream(
-                    first,
+                    graph_input,
                     self._config | {"callbacks": [self._ahead, *callbacks]},
-                    stream_mode=["values", "updates", "messages"] if self._turn.session else ["values", "updates"],
+                    stream_mode=stream_modes,
                     subgraphs=True,
                     context=context_for(
                         self._graph, self._turn.principal, self._turn.model, confirmed=self._turn.confirmed
@@ -340,20 +399,25 @@ class _Run:
         return asyncio.CancelledError() if task.cancelled() else task.exception()
 
     async def _show(self, words: str) -> None:
-        if feed := self._runner.feed:
-            turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
-            appending = feed.for_tenant(self._tenant).append(
-                self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
-            )
-            # The connection to Redis belongs to the worker's loop.
-            await asyncio.wrap_future(self._transaction.engine.submit(appending))
+        """Append words of the answer to the session's feed, under the workflow id that the turn's ticket has."""
+        feed = self._runner.feed
+        if not feed:
+            return
+        turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
+        appending = feed.for_tenant(self._tenant).append(
+            self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
+        )
+        # This is the graph's loop, and the connection to Redis belongs to the worker's loop.
+        await asyncio.wrap_future(self._transaction.engine.submit(appending))
 
     async def _is_current(self) -> bool:
-        pending = (await self._saga.describe()).raw_description.pending_activities
+        """Ask Temporal whether it still counts this run's activity as running."""
+        description = await self._saga.describe()
+        pending = description.raw_description.pending_activities
         return any(each.activity_id == self._activity_id for each in pending)
 
     def _note_cancel(self) -> None:
-        """Mark the run as lost, unless its saga has cancelled it. A timeout or the exit of the worker loses it."""
+        """Mark the run as lost if the cancel comes from a timeout or the worker's exit, and not from its saga."""
         reason = activity.cancellation_details()
         if not (reason and reason.cancel_requested):
             self._served.is_lost = True

@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeAlias, cast, get_args, get_origin, get_type_hints
 
-from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.state import CompiledStateGraph
 from pydantic_core import to_jsonable_python
@@ -28,24 +28,29 @@ from countermand.saga.model.values import MAX_DEPTH, map_texts, violation, well_
 
 ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 
-_MESSAGES_BYTES, _VALUES_BYTES = 300_000, 100_000
+_MESSAGES_BYTES = 300_000
+_VALUES_BYTES = 100_000
 """The size limits for the messages and the other state values in a turn's result, which must fit a 2 MB payload."""
 
 _SHORTEST_TEXT = 200
+"""Once texts are cut to this many characters, cutting them further is pointless."""
 
 
 def servable(graph: Graph, begin: Begin) -> ChatGraph:
     """Return a graph as a wrapped ``StateGraph`` that takes messages. Raises ``CountermandError`` if it takes none."""
     chat_graph = as_chat_graph(graph)
     inputs = cast("Mapping[str, object]", chat_graph.builder.schemas[chat_graph.builder.input_schema])
-    if "messages" not in {*inputs} & chat_graph.channels.keys():
+    takes_messages = "messages" in inputs and "messages" in chat_graph.channels
+    if not takes_messages:
         raise CountermandError(
             "to hold a conversation, the graph must have 'messages' as input: add that field, or run the graph in "
             "your own server and start a worker only for its undos, as in 'countermand worker app:sagas'"
         )
     if wrapping_of(chat_graph):
         return chat_graph
-    return wrap(chat_graph, wrapping_of(graph) or Wrapping(None, begin, TransactionOptions(), "raise"))
+    # If ``graph`` is a wrapped entrypoint, the new graph around it gets the same options.
+    wrapping = wrapping_of(graph) or Wrapping(None, begin, TransactionOptions(), "raise")
+    return wrap(chat_graph, wrapping)
 
 
 def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection[str]) -> ServedGraph:
@@ -81,48 +86,72 @@ def context_for(
     known: dict[str, object] = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
     if takes_turn_context(graph):
         known |= {"model": model, "confirmed": confirmed}
-    return {name: known[name] for name in known.keys() & get_type_hints(graph.context_schema).keys()}
+    fields = get_type_hints(graph.context_schema)
+    return {name: value for name, value in known.items() if name in fields}
 
 
 def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessage]:
     """Return copies of the messages after the user's, with long texts truncated. The thread keeps the originals."""
     messages = convert_to_messages(values.get("messages", ()))
-    # A summary may have replaced the user's message.
-    asked = [place for place, message in enumerate(messages) if message.id == message_id] or [
-        place for place, message in enumerate(messages) if isinstance(message, HumanMessage)
-    ]
-    added: list[Any] = [
-        message.model_copy(update={"artifact": None}) if isinstance(message, ToolMessage) else message
-        for message in messages[max(asked, default=-1) + 1 :]
+    added = [
+        _without_artifact(message)
+        for message in messages[_start_of_answer(messages, message_id) :]
         if isinstance(message, AIMessage | ToolMessage)
     ]
     added = refuse_open_calls(added, "the run ended before this call had a result")
+
     try:
         # A message adds some levels to the deepest arguments that a call may have.
         whole: Any = well_formed_texts([*as_json(added)], MAX_DEPTH + 8)
     except ValueError:
-        return [AIMessage(well_formed(added[-1].text[:MAX_RESULT]) if isinstance(added[-1], AIMessage) else "")]
-    shown: Any = whole
+        # The messages can't be stored as JSON, so only the text of the answer is kept.
+        last = added[-1]
+        text = well_formed(last.text[:MAX_RESULT]) if isinstance(last, AIMessage) else ""
+        return [AIMessage(text)]
+    return from_json(_shortened_to_fit(whole))
+
+
+def _start_of_answer(messages: Sequence[BaseMessage], message_id: str) -> int:
+    """Return the index that follows the user's message, which has the id ``message_id``."""
+    places = [place for place, message in enumerate(messages) if message.id == message_id]
+    if not places:
+        # A summary may have replaced the user's message.
+        places = [place for place, message in enumerate(messages) if isinstance(message, HumanMessage)]
+    return places[-1] + 1 if places else 0
+
+
+def _without_artifact(message: AIMessage | ToolMessage) -> AnyMessage:
+    if isinstance(message, ToolMessage):
+        return message.model_copy(update={"artifact": None})
+    return message
+
+
+def _shortened_to_fit(whole: list[JsonObject]) -> list[JsonObject]:
+    """Cut the messages' texts ever shorter until all fit into a turn's result. Failing that, keep only the answer."""
+    messages = whole
     longest = _MESSAGES_BYTES
-    while _size(shown) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
+    while _size(messages) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
         longest //= 4
-        shown = cast("Any", map_texts(whole, partial(cut_text, longest=longest)))
-    return from_json(shown if _size(shown) <= _MESSAGES_BYTES else [_last_answer(shown)])
+        messages = cast("list[JsonObject]", map_texts([*whole], partial(cut_text, longest=longest)))
+    if _size(messages) <= _MESSAGES_BYTES:
+        return messages
+
+    last = messages[-1]
+    answer = last["content"] if last["type"] == "ai" else ""
+    return [{"type": "ai", "content": answer}]
 
 
 def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
     """Return the graph's output values other than messages, masked. Values that are too large are omitted."""
     shown: JsonObject = {}
     for key in graph.output_channels:
-        if key != "messages" and values.get(key) is not None:
-            value = well_formed_texts(to_jsonable_python(values[key], fallback=str, bytes_mode="base64"))
-            if _size([shown, value]) <= _VALUES_BYTES and not violation(value):
-                shown[key] = masked_json(value)
+        if key == "messages" or values.get(key) is None:
+            continue
+        value = well_formed_texts(to_jsonable_python(values[key], fallback=str, bytes_mode="base64"))
+        fits = _size([shown, value]) <= _VALUES_BYTES
+        if fits and not violation(value):
+            shown[key] = masked_json(value)
     return shown
-
-
-def _last_answer(messages: Sequence[JsonObject]) -> JsonObject:
-    return {"type": "ai", "content": messages[-1]["content"] if messages[-1]["type"] == "ai" else ""}
 
 
 def _size(value: object) -> int:
@@ -140,31 +169,44 @@ def as_chat_graph(graph: Any) -> ChatGraph:  # noqa: ANN401 - LangGraph's graphs
     """
     if hasattr(graph, "builder"):
         return graph
-    input_from, entrypoint = _input_for(graph), graph.copy({"checkpointer": None})
+    input_from = _input_for(graph)
+    # The checkpointer moves to the outer graph, whose thread is the conversation.
+    entrypoint = graph.copy({"checkpointer": None})
 
     async def agent(state: MessagesState) -> dict[str, Any]:
         result: Any = await entrypoint.ainvoke(input_from(state))
-        if isinstance(result, dict):
-            return {"messages": result["messages"] if "messages" in result else AIMessage(f"{result}")}
-        return {"messages": AIMessage(result) if isinstance(result, str) else result or []}
+        return {"messages": _as_messages(result)}
 
     builder = StateGraph(MessagesState, context_schema=graph.context_schema)
     return builder.add_node(agent).add_edge(START, "agent").compile(graph.checkpointer, store=graph.store)
 
 
+def _as_messages(result: object) -> object:
+    """Convert what an entrypoint has returned to an update of ``messages``: one message, or a list of them."""
+    if isinstance(result, dict):
+        values = cast("dict[str, object]", result)
+        if "messages" in values:
+            return values["messages"]
+        return AIMessage(f"{values}")
+    if isinstance(result, str):
+        return AIMessage(result)
+    return result or []
+
+
 def _input_for(graph: Any) -> Callable[[MessagesState], object]:  # noqa: ANN401 - as above
-    """Choose the form of the input by the annotation of the entrypoint's first parameter."""
+    """Return a function that converts the state to what the entrypoint's first parameter is annotated with."""
     node = next(iter(graph.nodes.values())).bound
     function = node.func or node.afunc
     parameter = next(iter(inspect.signature(function).parameters))
     hint = get_type_hints(function).get(parameter)
     kind = get_origin(hint) or hint
+
     if hint is str:
         return lambda state: state["messages"][-1].text
     if kind in (list, Sequence) and get_args(hint) != (str,):
         return lambda state: [*state["messages"]]
     if kind is dict or (is_typeddict(hint) and "messages" in get_type_hints(hint)):
-        return dict
+        return dict  # The entrypoint gets a copy of the whole state.
     raise CountermandError(
         f"to hold a conversation, the entrypoint must take {parameter!r} as str, list[AnyMessage] or MessagesState"
     )

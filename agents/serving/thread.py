@@ -1,6 +1,14 @@
 # LangGraph's checkpoints and configs have keys that are declared optional, but always set.
 # pyright: reportTypedDictNotRequiredAccess=false
-"""A served run's view of its thread: which checkpoint is the newest, and which ones it may write."""
+"""A served run's view of its thread: which checkpoint is the newest, and when the run may write another.
+
+A run can be lost with its worker at any moment, and the next run continues from the last checkpoint. Say a model chose
+``book("Ritz")``, and the tool ran before that choice was stored. The next run would ask the model again, and might book
+the Plaza too. Or say a run that only seemed lost kept writing checkpoints: two runs would then share one thread.
+
+``WriteAhead`` prevents both, by ordering tools and writes. ``RunSaver`` is the checkpointer that the graph gets. It
+asks ``WriteAhead`` before each write.
+"""
 
 import base64
 import math
@@ -9,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -42,7 +50,7 @@ TAKEOVER_DELAY = _WRITE_LEASE + 0.5
 """Seconds that a run waits before it reads a lost run's thread: that run's lease, and time for its last write."""
 
 _QUIET = 1.0
-"""Seconds without a write after which no checkpoint is on its way, as in a subgraph with ``durability="exit"``."""
+"""Seconds without a write after which a tool stops waiting for its checkpoint."""
 
 TURN = "countermand_turn"
 """The entry of a checkpoint's metadata that names the turn which has written it."""
@@ -51,18 +59,29 @@ _DECISIONS = "countermand_decisions"
 """The metadata entry with the model decisions not yet sent to the saga, so that they survive a lost run."""
 
 
-# What must be durable, and in which order, for another run to continue a lost one.
+class _Notes(NamedTuple):
+    """What the saga has to keep for the next run, because no checkpoint shows it.
+
+    Attributes:
+        risk: Why no other run may continue this one; empty if another may.
+        objections: Everything that could prevent a commit, such as refusals.
+        is_tainted: Whether the run has read untrusted text.
+    """
+
+    risk: str
+    objections: tuple[object, ...]
+    is_tainted: bool
 
 
 class WriteAhead(BaseCallbackHandler):
     """Orders a served run's tool calls and checkpoint writes, so that another run can safely continue it.
 
-    - A tool with an effect starts only once the checkpoint that has chosen it is stored. LangGraph's own
+    - A tool with an effect starts only once the checkpoint with its call is stored. LangGraph's own
       ``durability="sync"`` would fail in a subgraph with ``checkpointer=False``.
     - Before a write, the saga learns what no checkpoint shows: refusals, untrusted reads, and undeclared tools whose
-      tasks would run again. A run whose calls all succeed, and that uses no such tool, has nothing to tell.
+      tasks would run again. A run whose calls all succeed, and that uses no such tool, has nothing to send.
     - A run that has failed or was given up writes nothing. Its graph may have taken that error for a tool's answer.
-      A run can learn late that it was given up, so it writes only under a lease, which the next run waits out.
+      A run can learn late that it was given up, so it writes only under a lease. The next run waits until that expires.
 
     Args:
         transaction: The run's transaction.
@@ -71,104 +90,164 @@ class WriteAhead(BaseCallbackHandler):
     """
 
     raise_error = True
-    ignore_chain = ignore_llm = ignore_chat_model = ignore_retriever = ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_llm = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_chat_model = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(
         self, transaction: Transaction, served: Served, is_current: Callable[[], Coroutine[object, object, bool]]
     ) -> None:
-        self._transaction, self._served, self._is_current = transaction, served, is_current
+        self._transaction = transaction
+        self._served = served
+        self._is_current = is_current
         self.decisions = transaction.decisions
-        self._lock, self._written = threading.RLock(), threading.Condition()
+
+        # The permission to write.
+        self._lock = threading.RLock()
+        self._lease_ends = -math.inf
+        self._sent_notes = self._current_notes()
+
+        # The checkpoints for which tools wait. ``_stored`` has their ids, by namespace.
+        self._write_ended = threading.Condition()
         self._stored = defaultdict[str, set[str]](set)
-        self._writing, self._lease_ends = 0, -math.inf
-        self._saved = self._news()
+        self._writes_under_way = 0
 
     @override
     def on_tool_start(
         self, serialized: dict[str, Any], input_str: str, *, metadata: dict[str, Any] | None = None, **kwargs: Any
     ) -> None:
-        scope, metadata, name = current_scope(), metadata or {}, serialized["name"]
-        is_undeclared = DECLARED not in metadata and isinstance(scope, CallScope) and scope.note_undeclared(name)
-        if is_undeclared or metadata.get(DECLARED, Effect.READ) != Effect.READ:
-            self._await_checkpoints(ensure_config().get("configurable", {}).get("checkpoint_map", {}))
-        if is_undeclared:
-            with self._lock:
-                self._served.undeclared = self._served.undeclared | {metadata.get(TASK, ""): name}
-                if not self.may_write():
-                    raise CountermandError(f"{name} was not run, because its run has failed or was given up")
+        """Hold back a tool that may have an effect, until a later run could find out about its call."""
+        scope = current_scope()
+        metadata = metadata or {}
+        name = serialized["name"]
+
+        if DECLARED in metadata:
+            if metadata[DECLARED] != Effect.READ:
+                self._await_checkpoints()
+        elif isinstance(scope, CallScope) and scope.note_undeclared(name):
+            self._await_checkpoints()
+            self._announce_undeclared(name, task_path=metadata.get(TASK, ""))
+
+    def _announce_undeclared(self, name: str, task_path: str) -> None:
+        """Tell the saga of an undeclared tool before it runs, so that no later run calls the tool a second time."""
+        with self._lock:
+            self._served.undeclared = self._served.undeclared | {task_path: name}
+            if not self.may_write():
+                raise CountermandError(f"{name} was not run, because its run has failed or was given up")
 
     def has_read(self, namespace: str, checkpoint_id: str) -> None:
         """Record that a checkpoint was read from this namespace, so that tools need not wait for it to be stored."""
-        with self._written:
+        with self._write_ended:
             self._stored[namespace].add(checkpoint_id)
 
     @contextmanager
     def writing(self, namespace: str, checkpoint_id: str) -> Generator[None]:
         """Mark a checkpoint's write as under way. Tools wait until it has ended, successfully or not."""
-        with self._written:
-            self._writing += 1
+        with self._write_ended:
+            self._writes_under_way += 1
         try:
             yield
         finally:
-            with self._written:
-                self._writing -= 1
+            with self._write_ended:
+                self._writes_under_way -= 1
                 self._stored[namespace].add(checkpoint_id)
-                self._written.notify_all()
+                self._write_ended.notify_all()
 
-    def task_saved(self, task_id: str = "") -> None:
-        """Note that a task, or by default every task, will not be repeated by a later run."""
+    def task_saved(self, task_id: str) -> None:
+        """Note that no later run will repeat this task, so that its undeclared tools are no longer a risk."""
         with self._lock:
-            marks = self._served.undeclared
-            self._served.undeclared = {path: tool for path, tool in marks.items() if task_id not in path}
+            undeclared = self._served.undeclared
+            self._served.undeclared = {path: tool for path, tool in undeclared.items() if task_id not in path}
+            # This sends the change to the saga.
+            self.may_write()
+
+    def all_tasks_saved(self) -> None:
+        """Do what ``task_saved`` does, for every task so far."""
+        with self._lock:
+            self._served.undeclared = {}
             self.may_write()
 
     def may_write(self) -> bool:
-        """Return whether the run may write: it is not lost and has not failed. Blocks.
+        """Return whether the run may write: it is not lost and has not failed. This call blocks.
 
-        If it may, first send the saga any changes in refusals, untrusted reads and undeclared tools.
+        A run that may write first sends the saga any changes in refusals, untrusted reads and undeclared tools.
         """
-        transaction, served = self._transaction, self._served
         with self._lock, self.lost_in_outage():
-            if served.is_lost or transaction.state.failure is not None:
+            if self._served.is_lost or self._transaction.state.failure is not None:
                 return False
-            if (news := self._news()) != self._saved:
-                transaction.memo.risk = self._risk()
-                SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
-                self._saved = news
-            while (now := time.monotonic()) > self._lease_ends and not served.is_lost:
-                # This process may have been suspended or cut off from Temporal, also while the answer was on its way.
-                served.is_lost |= not SyncCaller(transaction.engine.submit, lambda _: self._is_current()).wait()
-                self._lease_ends = now + _WRITE_LEASE
-            return not served.is_lost
+            self._send_changed_notes()
+            self._renew_lease()
+            return not self._served.is_lost
+
+    def _send_changed_notes(self) -> None:
+        transaction = self._transaction
+        notes = self._current_notes()
+        if notes != self._sent_notes:
+            transaction.memo.risk = self._risk()
+            SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
+            self._sent_notes = notes
+
+    def _renew_lease(self) -> None:
+        """If the write lease has expired, ask Temporal whether the run is still current. If not, mark it as lost."""
+        # This is a loop, because the process may be suspended while the answer is on its way. The answer is then old.
+        while time.monotonic() > self._lease_ends and not self._served.is_lost:
+            asked_at = time.monotonic()
+            is_current = SyncCaller(self._transaction.engine.submit, lambda _: self._is_current()).wait()
+            if not is_current:
+                self._served.is_lost = True
+            self._lease_ends = asked_at + _WRITE_LEASE
 
     @contextmanager
     def lost_in_outage(self) -> Generator[None]:
         """Fail the transaction on an error in the block, and mark the run as lost, so that another run takes over.
 
-        A ``TypeError`` or ``ValueError`` does not mark it: no run could store a state that is not serializable.
+        A ``TypeError`` or ``ValueError`` means that the state is not serializable. Another run could not store that
+        state either, so this run does not count as lost.
         """
         try:
             yield
         except Exception as error:
-            self._served.is_lost |= not isinstance(error, TypeError | ValueError)
+            if not isinstance(error, TypeError | ValueError):
+                self._served.is_lost = True
             self._transaction.fail(error)
             raise
 
-    def _await_checkpoints(self, current: dict[str, str]) -> None:
-        def are_stored() -> bool:
-            return all(id_ in self._stored[name] for name, id_ in current.items() if name in self._stored)
+    def _await_checkpoints(self) -> None:
+        """Wait until the current checkpoints of the calling tool's graph and of the graphs around it are stored."""
+        current: dict[str, str] = ensure_config().get("configurable", {}).get("checkpoint_map", {})
 
-        with self._written:
-            while not self._written.wait_for(are_stored, _QUIET) and self._writing:
-                pass
+        def are_stored() -> bool:
+            # A subgraph with ``checkpointer=False`` never reads or writes its namespace, so nothing will be stored.
+            return all(
+                checkpoint_id in self._stored[namespace]
+                for namespace, checkpoint_id in current.items()
+                if namespace in self._stored
+            )
+
+        with self._write_ended:
+            while not self._write_ended.wait_for(are_stored, _QUIET):
+                if not self._writes_under_way:
+                    # No checkpoint is coming, as in a subgraph with ``durability="exit"``.
+                    return
 
     def _risk(self) -> str:
+        """Why the turn can't continue if this run is lost now; empty if it can."""
         if tool := min(self._served.undeclared.values(), default=""):
             return f"the undeclared tool {tool} would run again: declare it, or list it in wrap(reads=[...])"
         return ""
 
-    def _news(self) -> object:
-        return self._risk(), self._transaction.memo.objections(), self._transaction.reads.is_tainted
+    def _current_notes(self) -> _Notes:
+        return _Notes(self._risk(), self._transaction.memo.objections(), self._transaction.reads.is_tainted)
+
+
+class _Written(NamedTuple):
+    """A checkpoint of the outermost graph, with what the cache needs to rebuild its ``CheckpointTuple``."""
+
+    checkpoint: Checkpoint
+    metadata: CheckpointMetadata
+    parent_id: str | None
 
 
 class RunSaver(BlockingSaver):
@@ -191,30 +270,42 @@ class RunSaver(BlockingSaver):
         cached: Snapshot | None,
     ) -> None:
         super().__init__(serde=store.serde)
-        self.head, self._store, self._thread, self._cached, self._ahead = head, store, thread, cached, ahead
+        self.head = head
+        self._store = store
+        self._thread = thread
         self._turn = turn
-        self._last: tuple[Checkpoint, CheckpointMetadata, str | None] | None = None
+        self._ahead = ahead
+        self._cached = cached
+        self._last_written: _Written | None = None
 
     def snapshot(self, *, tenant: str, version: int) -> Snapshot | None:
         """The last checkpoint that the run has written, for the cache."""
-        if self._last is None:
+        if self._last_written is None:
             return None
-        kind, data = self.serde.dumps_typed([*self._last])
+        kind, data = self.serde.dumps_typed(list(self._last_written))
         encoded = base64.b64encode(data).decode()
         return Snapshot(tenant=tenant, session=self._thread, version=version, kind=kind, data=encoded)
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         namespace = config["configurable"].get("checkpoint_ns", "")
-        saved = self._read(config) if namespace or get_checkpoint_id(config) else self._newest()
+        is_for_head = not namespace and not get_checkpoint_id(config)
+        saved = self._read_head() if is_for_head else self._read(config)
         self._ahead.has_read(namespace, saved.checkpoint["id"] if saved else "")
         return saved
 
-    def _newest(self) -> CheckpointTuple | None:
-        if self._cached is None or self._last is not None:
-            return self._read(self._at(self.head)) if self.head else None
-        checkpoint, metadata, parent = self.serde.loads_typed((self._cached.kind, base64.b64decode(self._cached.data)))
-        return CheckpointTuple(self._at(self.head), checkpoint, metadata, parent and self._at(parent), [])
+    def _read_head(self) -> CheckpointTuple | None:
+        # The cached checkpoint is the one that the run starts from, so the run's first write makes it stale.
+        if self._cached is not None and self._last_written is None:
+            return self._from_snapshot(self._cached)
+        if not self.head:
+            return None
+        return self._read(self._config_at(self.head))
+
+    def _from_snapshot(self, snapshot: Snapshot) -> CheckpointTuple:
+        checkpoint, metadata, parent_id = self.serde.loads_typed((snapshot.kind, base64.b64decode(snapshot.data)))
+        parent_config = self._config_at(parent_id) if parent_id else None
+        return CheckpointTuple(self._config_at(self.head), checkpoint, metadata, parent_config, pending_writes=[])
 
     @override
     def put(
@@ -227,24 +318,33 @@ class RunSaver(BlockingSaver):
         namespace = config["configurable"].get("checkpoint_ns", "")
         with self._ahead.writing(namespace, checkpoint["id"]), self._ahead.lost_in_outage():
             if not self._ahead.may_write():
+                # The checkpoint is dropped. LangGraph still expects the config that would name it.
                 return {"configurable": config["configurable"] | {"checkpoint_id": checkpoint["id"]}}
-            noted: Any = {**metadata, _DECISIONS: self._ahead.decisions.dump()}
-            saved = self._store.put(config, checkpoint, noted, new_versions)
-            if not namespace:
+
+            with_decisions: Any = {**metadata, _DECISIONS: self._ahead.decisions.dump()}
+            saved = self._store.put(config, checkpoint, with_decisions, new_versions)
+
+            is_outermost_graph = not namespace
+            if is_outermost_graph:
                 self.head = checkpoint["id"]
-                self._last = checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)
-                self._ahead.task_saved()
+                full_metadata = get_checkpoint_metadata(config, metadata)
+                self._last_written = _Written(checkpoint, full_metadata, parent_id=get_checkpoint_id(config))
+                self._ahead.all_tasks_saved()
             return saved
 
     @override
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        if self._ahead.may_write():
-            with self._ahead.lost_in_outage():
-                self._store.put_writes(config, writes, task_id, task_path)
-            if any(channel not in WRITES_IDX_MAP for channel, _ in writes):
-                self._ahead.task_saved(task_id)
+        if not self._ahead.may_write():
+            return
+        with self._ahead.lost_in_outage():
+            self._store.put_writes(config, writes, task_id, task_path)
+
+        # LangGraph's special channels record errors and interrupts. A task that wrote only to those will run again.
+        has_finished = any(channel not in WRITES_IDX_MAP for channel, _ in writes)
+        if has_finished:
+            self._ahead.task_saved(task_id)
 
     @override
     def get_delta_channel_history(self, **named: Any) -> Mapping[str, DeltaChannelHistory]:
@@ -255,17 +355,19 @@ class RunSaver(BlockingSaver):
         return self._store.get_next_version(current, channel)
 
     def _read(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Read a checkpoint. If an earlier run of this turn wrote it, take over that run's unsent model decisions."""
         with self._ahead.lost_in_outage():
             saved = self._store.get_tuple(config)
         if saved is not None and saved.metadata.get(TURN) == self._turn:
             self._ahead.decisions.restore(saved.metadata.get(_DECISIONS, "[]"))
         return saved
 
-    def _at(self, checkpoint_id: str) -> RunnableConfig:
+    def _config_at(self, checkpoint_id: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread, "checkpoint_ns": "", "checkpoint_id": checkpoint_id}}
 
 
 def last_checkpoint(store: "BaseCheckpointSaver[Any]", thread: str, turn: str) -> str:
-    """The id of the last checkpoint that a turn has written; empty if there is none. It blocks."""
-    found = store.list({"configurable": {"thread_id": thread, "checkpoint_ns": ""}}, filter={TURN: turn}, limit=1)
-    return next((saved.checkpoint["id"] for saved in [*found]), "")
+    """Return the id of the last checkpoint that a turn has written; empty if there is none. This call blocks."""
+    outermost_graph: RunnableConfig = {"configurable": {"thread_id": thread, "checkpoint_ns": ""}}
+    found = list(store.list(outermost_graph, filter={TURN: turn}, limit=1))
+    return found[0].checkpoint["id"] if found else ""

@@ -20,18 +20,23 @@ def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
     """Sort a run's interrupts into approvals, pending steps and questions. No interrupts means a breakpoint."""
     approvals: list[str] = []
     pending: list[PendingStep] = []
-    questions = {} if interrupts else {"breakpoint": _question("The graph has reached a breakpoint. Continue?")}
+    questions: dict[str, tuple[Question, ...]] = {}
+    if not interrupts:
+        questions["breakpoint"] = (_plain_question("The graph has reached a breakpoint. Continue?"),)
+
     for interrupt in interrupts:
-        match value := to_jsonable_python(interrupt.value, fallback=str):
+        value = to_jsonable_python(interrupt.value, fallback=str)
+        match value:
             case {"countermand_approval": str(approval)}:
                 approvals.append(approval)
             case {"pending": {"key": str(), "step_no": int()}}:
                 pending.append(PendingStep.model_validate(value["pending"]))
             case {"action_requests": _, "review_configs": _}:
-                actions = value["action_requests"]
-                questions[_key(interrupt)] = tuple(_about(action["name"], action["args"]) for action in actions)
+                # LangChain's ``HumanInTheLoopMiddleware`` asks for a review of several calls in one interrupt.
+                calls = value["action_requests"]
+                questions[_key(interrupt)] = tuple(_question_about(call["name"], call["args"]) for call in calls)
             case _:
-                questions[_key(interrupt)] = _question(value)
+                questions[_key(interrupt)] = (_plain_question(value),)
     return Waits(approvals=tuple(approvals), pending=tuple(pending), questions=questions)
 
 
@@ -40,20 +45,29 @@ def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]
 
     Answers match by interrupt id and value, since a lost run may have used one and then asked something else.
     """
-    resume = {interrupt.id: answers[key] for interrupt in interrupts if (key := _key(interrupt)) in answers}
+    resume: dict[str, JsonValue] = {}
+    for interrupt in interrupts:
+        key = _key(interrupt)
+        if key in answers:
+            resume[interrupt.id] = answers[key]
     return Command(resume=resume) if resume else None
 
 
 def _key(interrupt: Interrupt) -> str:
-    return digest([interrupt.id, json.dumps(to_jsonable_python(interrupt.value, fallback=str), sort_keys=True)])
+    """The key of an interrupt's answer: a digest of the interrupt's id and value."""
+    value = to_jsonable_python(interrupt.value, fallback=str)
+    return digest([interrupt.id, json.dumps(value, sort_keys=True)])
 
 
-def _question(value: JsonValue) -> tuple[Question, ...]:
-    return (_about(INTERRUPT, {"question": value}),)
+def _plain_question(value: JsonValue) -> Question:
+    """Present an interrupt as a call of a tool named ``interrupt``, because the inbox shows only calls."""
+    return _question_about(INTERRUPT, {"question": value})
 
 
-def _about(name: str, args: JsonObject) -> Question:
-    declared = namesakes.variants(name)
-    unknown = DescribedTool(options={"name": name, "effect": "compensable"}, functions=("undo",), undo="unknown")
-    tool = describe(declared[0]) if len(declared) == 1 else unknown
-    return Question(tool=tool, args=args)
+def _question_about(tool_name: str, args: JsonObject) -> Question:
+    """Describe a call for the inbox. Its undo is shown as unknown, unless the name identifies one declared tool."""
+    declared = namesakes.variants(tool_name)
+    if len(declared) == 1:
+        return Question(tool=describe(declared[0]), args=args)
+    unknown = DescribedTool(options={"name": tool_name, "effect": "compensable"}, functions=("undo",), undo="unknown")
+    return Question(tool=unknown, args=args)

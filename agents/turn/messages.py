@@ -1,9 +1,10 @@
 """A turn's start input and result, and the texts that describe a rollback to the user."""
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
 from pydantic import Field
@@ -21,7 +22,16 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, keeps_calls, only_watches, undid_nothing
+from countermand.saga.model.reports import (
+    PendingStep,
+    PlanLine,
+    SagaReport,
+    SagaState,
+    StepReport,
+    keeps_calls,
+    only_watches,
+    undid_nothing,
+)
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, SagaOptions
 from countermand.saga.model.usage import Usage
@@ -33,6 +43,7 @@ TOOL_MISSING = "ToolMissing"
 """The type of the error for a graph that uses a tool which the worker does not serve."""
 
 LINE_WAITS = "countermand.line_waits"
+"""The signal by which a batch line tells its swarm that it begins or ends a wait for a provider."""
 
 _NO_ANSWER = "The model gave no answer."
 
@@ -135,12 +146,14 @@ class TurnResult(Frozen):
     def text(self) -> str:
         """The answer to the user."""
         # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
-        said = [each for each in self.messages if not (isinstance(each, ToolMessage) and each.status == "error")]
+        said = [message for message in self.messages if not _is_tool_error(message)]
         answer = _shown(said[-1]) if said else _NO_ANSWER
-        if self.ending is Ending.KEPT:
-            # The agent's last words may be its whole answer, of which nothing was undone.
-            last_words = [each.text for each in said[-2:-1] if isinstance(each, AIMessage) and not each.tool_calls]
-            return "\n\n".join([*last_words, answer])
+
+        if self.ending is Ending.KEPT and len(said) > 1:
+            # The last message is our report. Nothing was undone, so the agent's own answer before it is shown too.
+            before_report = said[-2]
+            if isinstance(before_report, AIMessage) and not before_report.tool_calls:
+                return f"{before_report.text}\n\n{answer}"
         if self.open_until is None:
             return answer
         return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
@@ -153,11 +166,20 @@ class TurnResult(Frozen):
         return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
 
 
+def _is_tool_error(message: AnyMessage) -> bool:
+    return isinstance(message, ToolMessage) and message.status == "error"
+
+
 def _shown(last: AnyMessage) -> str:
     """The text of a turn's last message. An answer that has not ended normally must not look complete."""
     has_text = bool(last.text.strip())
-    if not isinstance(last, AIMessage) or not (why := why_incomplete(last)):
-        return last.text if has_text else _NO_ANSWER
+    complete = last.text if has_text else _NO_ANSWER
+    if not isinstance(last, AIMessage):
+        return complete
+    why = why_incomplete(last)
+    if not why:
+        return complete
+
     if has_text:
         return f"{last.text} … (cut: {why})"
     sentence = why[0].upper() + why[1:]
@@ -177,46 +199,63 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 def describe_rollback(report: SagaReport) -> str:
     """Describe a rollback for the user. The text is built from the report, since the model may be what failed."""
-    outcome, nothing_left = (_what_stays(report), "") if keeps_calls(report) else _outcome(report)
-    return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
+    account = _account_of_kept(report) if keeps_calls(report) else _account_of_rollback(report)
+    # If the run had effects that no undo covers, the user must not read that nothing remains.
+    uncovered = report.cause.uncovered if report.cause else ""
+    return f"{account.outcome} {uncovered or account.reassurance}".rstrip()
 
 
-def _what_stays(report: SagaReport) -> str:
-    kept = ", ".join(f"{step.tool} (step {step.no})" for step in report.steps if step.is_finished)
+class _Account(NamedTuple):
+    """What a saga's end means for its user.
+
+    Attributes:
+        outcome: Why the saga did not commit, and what was undone.
+        reassurance: A closing sentence, if none of the saga's steps remains in effect.
+    """
+
+    outcome: str
+    reassurance: str = ""
+
+
+def _account_of_kept(report: SagaReport) -> _Account:
+    kept = _step_names(step for step in report.steps if step.is_finished)
     unresolved = f" Not resolved yet: {_residuals(report)}." if report.residuals else ""
-    return f"Not completed: {_cause(report)}. These calls stay in effect: {kept}.{unresolved}"
+    return _Account(f"Not completed: {_cause(report)}. These calls stay in effect: {kept}.{unresolved}")
+
+
+def _account_of_rollback(report: SagaReport) -> _Account:
+    cause = _cause(report)
+    left = _residuals(report)
+    if only_watches(report):
+        return _Account(f"Rolling back: {cause}. Not final yet: {left}.")
+    if report.state is SagaState.COMPENSATING:
+        return _Account(f"Rolling back: {cause}. Still under way: {left}.")
+    if report.state is SagaState.NEEDS_ATTENTION:
+        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
+        return _Account(f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.")
+    if left:
+        return _Account(f"Rolled back: {cause}. Not undone: {left}.")
+
+    undone = [step for step in report.steps if step.undo_no and step.outcome is not Outcome.REFUSED]
+    if not undone:
+        return _Account(f"Rolled back: {cause}.", "Nothing had been done.")
+    undone.sort(key=lambda step: step.undo_no or 0)
+    outcome = f"Rolled back: {cause}. Undone, in this order: {_step_names(undone)}."
+    return _Account(outcome, "Nothing remains in effect.")
+
+
+def _step_names(steps: Iterable[StepReport]) -> str:
+    return ", ".join(f"{step.tool} (step {step.no})" for step in steps)
 
 
 def _cause(report: SagaReport) -> str:
+    """The cause as a customer may see it, in a form that fits into a sentence."""
     why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
     return as_one_line(why).rstrip(".")
 
 
 def _residuals(report: SagaReport) -> str:
     return "; ".join(residual.for_customer().message for residual in report.residuals)
-
-
-def _outcome(report: SagaReport) -> tuple[str, str]:
-    """Return the rollback's description, and a closing sentence that is empty unless no effect remains."""
-    cause = _cause(report)
-    left = _residuals(report)
-    if only_watches(report):
-        return f"Rolling back: {cause}. Not final yet: {left}.", ""
-    if report.state is SagaState.COMPENSATING:
-        return f"Rolling back: {cause}. Still under way: {left}.", ""
-    if report.state is SagaState.NEEDS_ATTENTION:
-        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
-        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.", ""
-    if left:
-        return f"Rolled back: {cause}. Not undone: {left}.", ""
-    undone = sorted(
-        (step for step in report.steps if step.undo_no and step.outcome is not Outcome.REFUSED),
-        key=lambda step: step.undo_no or 0,
-    )
-    if not undone:
-        return f"Rolled back: {cause}.", "Nothing had been done."
-    names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
-    return f"Rolled back: {cause}. Undone, in this order: {names}.", "Nothing remains in effect."
 
 
 def describe_settlement(report: SagaReport) -> str:
@@ -242,13 +281,19 @@ def report_waits(saga: Executor) -> None:
 
 
 async def _report(saga: Executor, swarm_id: str) -> None:
+    """Signal the beginning and the end of each wait. Of several pending steps, one is reported at a time."""
     while True:
         await workflow.wait_condition(lambda: bool(saga.pending) and not saga.stopping)
-        for step in saga.pending[:1]:
-            wait = LineWait(message=truncated(step.message or step.tool, 200), deadline=step.deadline)
-            await _send(swarm_id, saga.id, wait)
-            await workflow.wait_condition(lambda key=step.key: all(other.key != key for other in saga.pending))
-            await _send(swarm_id, saga.id, None)
+        # The step may have ended before this task got to run.
+        if saga.pending:
+            await _report_step(saga, swarm_id, saga.pending[0])
+
+
+async def _report_step(saga: Executor, swarm_id: str, step: PendingStep) -> None:
+    wait = LineWait(message=truncated(step.message or step.tool, 200), deadline=step.deadline)
+    await _send(swarm_id, saga.id, wait)
+    await workflow.wait_condition(lambda: all(other.key != step.key for other in saga.pending))
+    await _send(swarm_id, saga.id, None)
 
 
 async def _send(swarm_id: str, saga_id: str, wait: LineWait | None) -> None:

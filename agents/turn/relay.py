@@ -1,4 +1,11 @@
-"""``RelayedTurn``: a turn whose saga may outlive it. Clients and the session treat it like any other turn."""
+"""``RelayedTurn``: a turn whose saga may outlive it. Clients and the session treat it like any other turn.
+
+Clients expect a turn's answer as the result of the workflow ``<session>/t<n>``. With ``keep_open``, the saga has to
+continue after that answer, so it is another workflow, and the turn only passes the message and the answer along::
+
+    s/t1    "Book a flight"    starts the saga s/s1, and returns "It costs 300 euros. Shall I pay?"
+    s/t2    "Yes"              signals the saga s/s1, which commits, and returns the saga's result
+"""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -21,9 +28,10 @@ _FIRST_CHECK = timedelta(seconds=5)
 
 @workflow.defn(name="RelayedTurn")
 class RelayedTurn:
-    """Hands a message to its saga, and returns the answer. Cancelling it cancels the saga."""
+    """Hands a message to its saga, and returns the answer. Cancelling this workflow cancels the saga."""
 
     def __init__(self) -> None:
+        # The last entry counts. None means that the saga has ended, and that its workflow's result is the answer.
         self._answers: list[TurnResult | None] = []
 
     @workflow.run
@@ -32,10 +40,15 @@ class RelayedTurn:
         if request.relay is None:
             raise ApplicationError("this turn names no saga", non_retryable=True)
         await uninterrupted(self._relay(request, request.relay))
-        if (result := self._answers[-1]) is None:
+
+        result = self._answers[-1]
+        if result is None:
+            # ``Chat.result`` shows this as "<turn> was terminated (with its saga <id>)".
             raise ApplicationError(f"with its saga {request.relay.saga}", non_retryable=True)
         if result.turn == request.turn:
             return result
+
+        # The saga has ended before this message reached it.
         # Acting on "yes, book it" in a new saga would confirm what no longer exists.
         notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
         kept = result.model_dump(include={"session", "saga", "session_state", "thread"})
@@ -47,6 +60,7 @@ class RelayedTurn:
         self._answers.append(result)
 
     async def _relay(self, request: TurnInput, relay: Relay) -> None:
+        """Hand the message over, and wait until ``_answers`` ends with the answer, or None for a terminated saga."""
         # A signal fails once the saga's workflow has closed.
         with suppress(FailureError):
             await _hand_over(request, relay)
@@ -61,23 +75,30 @@ class RelayedTurn:
             self._answers.append(ended)
 
     async def _await_answer(self, saga_id: str) -> None:
+        """Wait for the saga's signal. If this turn is cancelled meanwhile, cancel the saga."""
+
         def is_over() -> bool:
             return bool(self._answers) or workflow.cancellation_reason() is not None
 
         pause = _FIRST_CHECK
         while not is_over():
             if not await wait_until(is_over, within=pause):
+                # A terminated saga never answers. This empty signal then raises ``FailureError``.
                 await workflow.get_external_workflow_handle(saga_id).signal(NEXT_MESSAGE, None)
                 pause *= 2
-        if (reason := workflow.cancellation_reason()) is not None:
+
+        reason = workflow.cancellation_reason()
+        if reason is not None:
             await cancel_workflow(saga_id, reason)
             self._answers.append(None)
 
 
 async def _hand_over(request: TurnInput, relay: Relay) -> None:
+    """Signal the message to the open saga, or start the saga with it."""
     if relay.continues:
         await workflow.get_external_workflow_handle(relay.saga).signal(NEXT_MESSAGE, request)
         return
+    # If this workflow was reset, its earlier run may have started the saga.
     with suppress(WorkflowAlreadyStartedError):
         await start_saga(request, relay.saga)
 

@@ -39,10 +39,10 @@ class ServedGraph(Frozen):
 
     @property
     def authority(self) -> object:
-        """What must stay the same for a conversation to continue, so that reusing one can't bypass a policy."""
+        """The settings that can't change during a conversation, so that reusing its id can't bypass a policy."""
         return self.model_dump(exclude={"lease", "tools"})
 
 
 def queue_of_runs(task_queue: str, graph: str) -> str:
-    """The task queue for the runs of a graph. On that of their saga, they could take all the slots of their calls."""
+    """The task queue for a graph's runs. On their saga's queue, runs could take every slot that their calls need."""
     return f"{task_queue}-graph-{graph}"

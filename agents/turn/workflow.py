@@ -1,8 +1,18 @@
-"""``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line."""
+"""``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line.
+
+An ``ApplicationSaga`` waits for a client to send it calls. A served graph has no such client, so this saga starts its
+own: a *run* of the graph, as an activity (``agents/serving/runner.py``). A run ends in one of three ways:
+
+- The graph has finished. The run has then asked for the commit or the rollback, or left the saga open.
+- The graph has to wait, say for an approval. This workflow waits in its place, and then starts the next run.
+- The run is lost with its worker. This workflow starts the next run, which continues from the last checkpoint.
+
+With ``keep_open``, one saga spans several turns. ``SagaTurns`` receives their messages and sends back their results.
+"""
 
 import asyncio
 import json
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -10,6 +20,7 @@ from typing import Any
 from langchain_core.messages import AIMessage
 from pydantic import BaseModel, Field, JsonValue
 from temporalio import workflow
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
@@ -61,6 +72,8 @@ _LONGEST_HOLD = timedelta(minutes=5)
 """The shortest and the longest pause before a held turn asks the workers again."""
 
 _FIRST_PAUSE = timedelta(milliseconds=100)
+"""The base of the pause after a run that has failed with an error. The pause doubles with each loss."""
+
 _LONGEST_RUN = timedelta(days=365)
 
 NEXT_MESSAGE = "countermand.next_message"
@@ -70,6 +83,7 @@ ANSWERED = "countermand.answered"
 """The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
 _WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end"}
+"""The updates and signals in which a run reports its model calls."""
 
 
 class Question(Frozen):
@@ -137,7 +151,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
         session=turn.session,
         policy=turn.graph.policy,
         principal=turn.principal,
-        # A file is often a third party's text.
+        # An attached file is often a third party's text, so it counts as an untrusted read.
         earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
         options=turn.options,
         rollback=turn.graph.rollback,
@@ -156,10 +170,13 @@ class GraphTurn(ApplicationSaga):
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
         self._turns = SagaTurns(self._saga, turn)
+        # What the current turn has produced so far, and how many of the guard's verdicts belong to earlier turns.
         self._output = RunOutput()
         self._earlier_verdicts = 0
+        # Where the thread is now, and where it returns to if this saga is rolled back.
         self._thread = turn.thread
         self._committed_thread = turn.thread
+        # The task that starts the runs of the current turn.
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
         self._held_since: datetime | None = None
@@ -171,6 +188,7 @@ class GraphTurn(ApplicationSaga):
         report_waits(self._saga)
         await self._keep_open()
         if self._running is not None:
+            # A run that has asked for the saga's end is left to finish, because it still has to return its messages.
             if self._end is None:
                 self._running.cancel()
             await uninterrupted(workflow.wait_condition(self._running.done))
@@ -179,6 +197,7 @@ class GraphTurn(ApplicationSaga):
 
     @override
     def _record(self, request: WithDecisions) -> None:
+        """Record a request's model decisions. Roll back if the request reaches a workflow that was reset."""
         super()._record(request)
         self._requests += 1
         # A workflow reset does not rewind the checkpoints, and Temporal reapplies the requests after the reset point.
@@ -187,35 +206,46 @@ class GraphTurn(ApplicationSaga):
 
     @override
     async def _wait_for_end(self) -> None:
+        """Answer the first message, and further ones for as long as the graph leaves the saga open."""
         try:
             await self._take_turn()
             while not self._is_over():
-                result = self._result(workflow.now() + self._lease.duration)
-                self._models.usage = {}
-                await self._turns.advance(result, self._lease.duration)
-                self._output = RunOutput()
-                self._earlier_verdicts = len(self._guard.verdicts)
+                await self._wait_for_next_message()
                 await self._take_turn()
         finally:
             self._give_up("the turn has ended")
 
+    async def _wait_for_next_message(self) -> None:
+        """Send the result of the turn that has left the saga open, and prepare for the next turn."""
+        result = self._result(open_until=workflow.now() + self._lease.duration)
+        # A turn's result has only that turn's usage, messages and verdicts.
+        self._models.usage = {}
+        await self._turns.advance(result, self._lease.duration)
+        self._output = RunOutput()
+        self._earlier_verdicts = len(self._guard.verdicts)
+
     async def _take_turn(self) -> None:
+        """Start to answer the current message, and wait until it is answered or the saga is over."""
         self._turns.admit()
         turn = self._turns.current
         self._lease.awaits_message = False
         self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
         if turn.refusal:
             raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
-        running = self._running = asyncio.create_task(self._answer_turn(turn))
+
+        # The runs have a task of their own, because the last run waits for the commit or rollback that follows here.
+        running = asyncio.create_task(self._answer_turn(turn))
+        self._running = running
         await workflow.wait_condition(lambda: self._is_over() or running.done())
 
     async def _answer_turn(self, turn: TurnInput) -> None:
+        """Start one run after another, until the graph has finished or the turn can't continue."""
         name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
         run = RunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name)
         losses = 0
         while True:
             try:
-                self._output = output = await self._run_graph(run)
+                output = await self._run_graph(run)
             except ActivityError as error:
                 if await self._held_for_release(error):
                     continue
@@ -225,54 +255,70 @@ class GraphTurn(ApplicationSaga):
                     return
                 run = await self._after_loss(run, error, losses)
             else:
+                self._output = output
                 self._held_since = None
                 self._guard.seen = self._guard.seen.merged(output.seen)
                 if output.waits is None:
-                    break
-                answers = await self._wait_for(output.waits)
-                has_waited = output.waits != Waits()
-                stopped = {"checkpoint": output.thread.checkpoint, "answers": answers, "has_waited": has_waited}
-                run = run.model_copy(update=stopped)
+                    self._conclude(turn, output)
+                    return
+                run = await self._after_wait(run, output.waits, output.thread.checkpoint)
+
             if risk := self._notes.get(RISK):
+                # The next run would call an undeclared tool a second time.
                 self._give_up(for_developer("the run was cut off, and can't continue", str(risk)))
+            # A run that was lost after its commit still gets a successor, which produces the answer.
             if self._is_over() and not run.has_committed:
                 return
-        self._conclude(turn, output)
 
     def _conclude(self, turn: TurnInput, output: RunOutput) -> None:
         """End the saga after a turn's last run, unless it has ended already or waits for the next message."""
         if output.is_complete:
-            self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
+            # If the graph has added no message, ``_result`` adds one in its place.
+            answers = max(len(output.messages), 1)
+            messages_seen = turn.said + 1 + answers  # The 1 is the user's message.
+            self._thread = output.thread.model_copy(update={"messages": messages_seen})
         if turn.relay is None:
+            # No further message can arrive. If the run has ended the saga, this reason is never used.
             self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
 
     async def _held_for_release(self, error: ActivityError) -> bool:
         """If a worker's code can't continue the run, wait for another release, and return whether to try again.
 
-        The turn waits for as long as it would for an approval. Its memo tells ``doctor`` what is missing.
+        The turn waits for as long as it would for an approval. The workflow's memo tells ``doctor`` what is missing.
         """
         cause = error.cause
         if not isinstance(cause, ApplicationError) or cause.type != IncompatibleRelease.__name__:
             return False
-        self._held_since = self._held_since or workflow.now()
+
+        if self._held_since is None:
+            self._held_since = workflow.now()
         waited = workflow.now() - self._held_since
         if waited >= self._start.policy.approval_within:
             self._give_up(_why_not_run(error))
             return False
+
+        pause = min(max(waited / 2, _FIRST_HOLD), _LONGEST_HOLD)
         workflow.upsert_memo({HELD: cause.message})
-        await wait_until(self._is_over, within=min(max(waited / 2, _FIRST_HOLD), _LONGEST_HOLD))
+        await wait_until(self._is_over, within=pause)
         workflow.upsert_memo({HELD: ""})
         return not self._is_over()
 
     async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
+        """Return the input of the run that replaces a lost one."""
         if isinstance(error.cause, ApplicationError):
-            # Its worker is alive, but can't reach something.
+            # The run's worker is alive, but can't reach something, such as the database.
             await workflow.sleep(_FIRST_PAUSE * 2**losses)
         if missed_heartbeat(error) and losses > 1:
             # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
             self._heartbeat_timeout = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
         has_committed = self._end is not None and self._end.commit
         return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
+
+    async def _after_wait(self, run: RunInput, waits: Waits, checkpoint: str) -> RunInput:
+        """Wait for what has stopped a run, and return the input of the run that continues from its checkpoint."""
+        answers = await self._wait_for(waits)
+        has_waited = waits != Waits()
+        return run.model_copy(update={"checkpoint": checkpoint, "answers": answers, "has_waited": has_waited})
 
     async def _run_graph(self, run: RunInput) -> RunOutput:
         graph = run.turn.graph
@@ -290,22 +336,33 @@ class GraphTurn(ApplicationSaga):
 
     async def _wait_for(self, waits: Waits) -> JsonObject:
         """Wait until the graph can continue, and return the answers to its questions, if it asked any."""
-        if waits.questions and self._turns.current.dry_run:
-            self._give_up("the graph asks a person, and a dry run waits for no answer")
-            return {}
         if waits.questions:
-            asked = {key: [*map(self._put_to_inbox, questions)] for key, questions in waits.questions.items()}
-            return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
+            return await self._ask_people(waits.questions)
 
-        def has_changed() -> bool:
-            still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
-            return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))
+        def is_any_wait_over() -> bool:
+            open_approvals = [approval.id for approval in self._guard.approvals.pending]
+            if any(approval not in open_approvals for approval in waits.approvals):
+                return True
+            return any(step not in self._saga.pending for step in waits.pending)
 
-        if waits != Waits():
-            await workflow.wait_condition(has_changed)
+        if waits.approvals or waits.pending:
+            await workflow.wait_condition(lambda: self._is_over() or is_any_wait_over())
         return {}
 
+    async def _ask_people(self, interrupts: Mapping[str, Sequence[Question]]) -> JsonObject:
+        """Put the interrupts' questions into the inbox, and return the resume value of each interrupt."""
+        if self._turns.current.dry_run:
+            self._give_up("the graph asks a person, and a dry run waits for no answer")
+            return {}
+
+        # All questions are asked before any answer is awaited, so that people can answer them in any order.
+        decisions: dict[str, list[asyncio.Task[ClosedApproval]]] = {}
+        for key, questions in interrupts.items():
+            decisions[key] = [self._put_to_inbox(question) for question in questions]
+        return {key: await self._answer_to(questions, decisions[key]) for key, questions in interrupts.items()}
+
     def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
+        """Ask a question as a request for approval, and return the task that waits for the decision."""
         state = self._calls.named(f"{INTERRUPT}/{self._questions.asked}")
         call = Call(question.tool.as_tool(), question.args, Caller(self._start.agent))
         return self._questions.ask(state, call, INTERRUPT).decision
@@ -313,29 +370,49 @@ class GraphTurn(ApplicationSaga):
     async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
         """Wait for the decisions and return the resume value: a person's answer, or LangChain review decisions."""
         decisions = [await decision for decision in asked]
-        if [question.tool.options["name"] for question in questions] != [INTERRUPT]:
+        tool_names = [question.tool.options["name"] for question in questions]
+        is_review_of_calls = tool_names != [INTERRUPT]
+        if is_review_of_calls:
             return {"decisions": [_as_review(decision) for decision in decisions]}
+
         (decision,) = decisions
         if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
             self._end = EndRequest(commit=False, reason=f"the graph's question was not answered ({decision.answer})")
+        # The person's answer is the reason given with the approval: JSON or plain text. No reason means "yes".
         try:
             return json.loads(decision.reason or "true")
         except ValueError:
             return decision.reason
 
     def _give_up(self, why: str) -> None:
-        self._gone = self._gone or why
+        """Start no further run, so that the saga ends as if its client were gone. The first reason is kept."""
+        if not self._gone:
+            self._gone = why
 
     def _result(self, open_until: datetime | None = None) -> TurnResult:
+        """Build the current turn's result. ``open_until`` is given if the saga stays open for the next message."""
         turn = self._turns.current
         report = self._saga.report()
+        is_committed = report.state is SagaState.COMMITTED
+        is_open = open_until is not None
+
         messages = [*self._output.messages]
-        committed = report.state is SagaState.COMMITTED
-        stands = committed or open_until or (undid_nothing(report) and messages)
-        if not stands:
+        is_answer_true = is_committed or is_open or (undid_nothing(report) and bool(messages))
+        if not is_answer_true:
             messages.append(AIMessage(describe_rollback(report)))
-        # The thread of a run that has returned is true, unless some of its effects are undone.
-        is_thread_true = (stands or report.state is SagaState.KEPT) and not open_until
+        if not messages:
+            messages.append(AIMessage(f"The transaction is {report.state}, but the graph gave no answer."))
+
+        if is_open:
+            # The session gets neither the thread nor the spending of an open saga, which may still be rolled back.
+            thread = self._committed_thread
+            session_state = self._guard.seen
+        else:
+            # The next turn must not continue a thread that shows effects which were undone.
+            is_thread_true = is_answer_true or report.state is SagaState.KEPT
+            thread = self._thread if is_thread_true else self._committed_thread
+            session_state = self._guard.session_state()
+
         return TurnResult(
             session=turn.session,
             turn=turn.turn,
@@ -343,12 +420,11 @@ class GraphTurn(ApplicationSaga):
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
             plan=tuple(self._dry_run.plan if self._dry_run else ()),
             usage=self._models.usage,
-            # The session gets neither the spending nor the state of an open saga, which silence would undo.
-            session_state=self._guard.seen if open_until else self._guard.session_state(),
-            thread=self._thread if is_thread_true else self._committed_thread,
-            no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
+            session_state=session_state,
+            thread=thread,
+            no_effect=is_committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
-            messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],
+            messages=messages,
         )
 
 
@@ -359,7 +435,7 @@ def _is_final(error: ActivityError) -> bool:
 
 
 def _why_not_run(error: ActivityError) -> str:
-    """Why a graph could not be run. Only an expired conversation is something that a customer can act on."""
+    """Say why a graph could not be run. Customers see only the reason they can act on: an expired conversation."""
     cause = error.cause
     if isinstance(cause, ApplicationError) and cause.message == EXPIRED:
         return EXPIRED
@@ -367,8 +443,10 @@ def _why_not_run(error: ActivityError) -> str:
 
 
 def _as_review(decision: ClosedApproval) -> JsonObject:
-    granted = decision.answer is ApprovalStatus.GRANTED
-    return {"type": "approve"} if granted else {"type": "reject", "message": decision.reason}
+    """Convert a decision to the form that LangChain's ``HumanInTheLoopMiddleware`` expects."""
+    if decision.answer is ApprovalStatus.GRANTED:
+        return {"type": "approve"}
+    return {"type": "reject", "message": decision.reason}
 
 
 async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
@@ -377,7 +455,7 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
         GraphTurn.run,
         turn,
         id=saga_id,
-        # Only the workers of its application have the undos of a graph.
+        # Only the workers of the graph's application have the graph's undos.
         task_queue=turn.graph.task_queue,
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
@@ -389,14 +467,21 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
 
 
 class SagaTurns:
-    """Receives a saga's messages from ``RelayedTurn`` workflows, and signals the results back to them."""
+    """Receives a saga's messages from ``RelayedTurn`` workflows, and signals the results back to them.
+
+    Attributes:
+        current: The turn that is being answered, or was answered last.
+    """
 
     def __init__(self, saga: Executor, first: TurnInput) -> None:
-        self.current = self._latest = first
-        self._saga, self._answered = saga, False
+        self.current = first
+        self._latest = first
+        self._saga = saga
+        self._awaits_message = False
         workflow.set_signal_handler(NEXT_MESSAGE, self._receive)
 
     def _receive(self, turn: TurnInput | None) -> None:
+        # With None, a relayed turn only tests whether this workflow still accepts signals.
         if turn is not None and turn.turn > self._latest.turn:
             self._latest = turn
 
@@ -409,26 +494,33 @@ class SagaTurns:
 
     async def advance(self, result: BaseModel, within: timedelta) -> None:
         """Answer the current turn, and wait for the next. Raises ``SagaFailed`` if none comes."""
-        deadline, self._answered = workflow.now() + within, True
+        deadline = workflow.now() + within
+        self._awaits_message = True
         await self._answer(result)
         self._saga.check_open()
-        if not await wait_until(lambda: self._latest is not self.current, within=within, summary="the next message"):
+
+        arrived = await wait_until(lambda: self._latest is not self.current, within=within, summary="the next message")
+        if not arrived:
             raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
-        self.current, self._answered = self._latest, False
+        self.current = self._latest
+        self._awaits_message = False
 
     async def close(self) -> None:
-        """Report the saga's end to the turn that waits, and to the conversation if its last turn was answered."""
-        if self._answered:
+        """Report the saga's end to the relayed turn that waits for it."""
+        if self._awaits_message:
+            # The saga has ended between two turns, so no turn's result will tell the conversation.
             await _signal(self.current.session, SETTLED, self._saga.report())
         await self._answer(None)
 
     async def _answer(self, result: BaseModel | None) -> None:
-        await _signal(self._latest.relay.turn if self._latest.relay else None, ANSWERED, result)
+        relay = self._latest.relay
+        if relay is not None:
+            await _signal(relay.turn, ANSWERED, result)
 
 
 async def _signal(workflow_id: str | None, name: str, value: object) -> None:
     if workflow_id is not None:
-        # It may have ended.
+        # The receiving workflow may have ended.
         with suppress(FailureError):
             await uninterrupted(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
 
@@ -445,15 +537,27 @@ class _Sent(BaseModel):
 async def usage_in(client: Client, saga_id: str) -> dict[str, Usage]:
     """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    if not history:
+        return {}
+
+    # Several requests may carry the same decision, which must count once.
     decisions: dict[str, ModelDecision] = {}
-    for event in history.events if history else ():
-        update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
-        signal = event.workflow_execution_signaled_event_attributes
-        if {update.name, signal.signal_name} & _WITH_DECISIONS:
-            payloads = [*update.args.payloads, *signal.input.payloads]
-            (sent,) = await client.data_converter.decode(payloads, [_Sent])
-            decisions |= {one.id: one for one in sent.decisions if isinstance(one, ModelDecision)}
+    for event in history.events:
+        for decision in await _model_decisions_in(client, event):
+            decisions[decision.id] = decision
+
     usage: dict[str, Usage] = {}
     for decision in decisions.values():
         usage[decision.model] = usage.get(decision.model, Usage()).plus(decision.usage)
     return usage
+
+
+async def _model_decisions_in(client: Client, event: HistoryEvent) -> list[ModelDecision]:
+    # An event is at most one of these two kinds. Protobuf returns empty values for the other.
+    update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+    signal = event.workflow_execution_signaled_event_attributes
+    if update.name not in _WITH_DECISIONS and signal.signal_name not in _WITH_DECISIONS:
+        return []
+    payloads = [*update.args.payloads, *signal.input.payloads]
+    (sent,) = await client.data_converter.decode(payloads, [_Sent])
+    return [decision for decision in sent.decisions if isinstance(decision, ModelDecision)]
