@@ -59,10 +59,12 @@ async def store_file(
         raise CountermandError(f"{name} has {len(content):,} bytes: attach a file of 1 to {MAX_FILE_BYTES:,} bytes")
     if _is_text(mime_type):
         content = masked(content.decode(errors="replace")).encode()
+
     encoded = b64encode(content).decode()
     parts = [encoded[start : start + _PART] for start in range(0, len(encoded), _PART)]
     sha256 = hashlib.sha256(content).hexdigest()
     attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts), sha256=sha256)
+
     for workflow_id, part in zip(attachment.workflow_ids(tenant), parts, strict=True):
         await client.start_workflow(StoredData.run, part, id=workflow_id, task_queue=task_queue)
     return attachment
@@ -88,18 +90,29 @@ class AttachmentReader:
         return HumanMessage([*files, {"type": "text", "text": message.text}])
 
     async def _block(self, file: Attachment, tenant: str) -> dict[str, Any]:
-        content = ""
-        for part_id in file.workflow_ids(tenant):
-            part = self._parts.get(part_id) or await if_found(read_start_input(activity.client(), part_id, str))
-            if part is None:
-                return {"type": "text", "text": f"(The file {file.name} is no longer stored.)"}
-            content += self._parts.setdefault(part_id, part)
+        """Return a file as one of LangChain's content blocks."""
+        content = await self._read_base64(file, tenant)
+        if content is None:
+            return {"type": "text", "text": f"(The file {file.name} is no longer stored.)"}
         if _is_text(file.mime_type):
             return {"type": "text", "text": f"The file {file.name}:\n{b64decode(content).decode(errors='replace')}"}
         kind = file.mime_type.partition("/")[0]
         if kind in {"image", "audio", "video"}:
             return {"type": kind, "base64": content, "mime_type": file.mime_type}
         return {"type": "file", "base64": content, "mime_type": file.mime_type, "filename": file.name}
+
+    async def _read_base64(self, file: Attachment, tenant: str) -> str | None:
+        """Join a file's parts, from the cache or from Temporal; None if a part has expired."""
+        content = ""
+        for part_id in file.workflow_ids(tenant):
+            part = self._parts.get(part_id)
+            if not part:
+                part = await if_found(read_start_input(activity.client(), part_id, str))
+            if part is None:
+                return None
+            self._parts.setdefault(part_id, part)
+            content += part
+        return content
 
 
 def _is_text(mime_type: str) -> bool:

@@ -16,7 +16,8 @@ TRANSACTIONS = "countermand.transactions"
 
 _HEADING = "The transactions so far, by saga id. This is from the ledger: where the summary differs, this is right."
 _MAX_LISTED = 50
-_MAX_ARGS, _MAX_LINE = 160, 1_000
+_MAX_ARGS = 160
+_MAX_LINE = 1_000
 
 
 async def transactions_of(client: Client, session: str) -> list[str]:
@@ -29,14 +30,21 @@ async def describe_transactions(client: Client, sagas: Iterable[str], *, charact
     unlisted = deque(sagas)
     if not unlisted:
         return "By the ledger, nothing in this conversation has had an effect so far."
+
+    # Sagas are taken from both ends in turn, so that those which don't fit are in the middle.
     oldest: list[str] = []
     newest: list[str] = []
-    while unlisted and len(listed := [*oldest, *newest]) < _MAX_LISTED and sum(map(len, listed)) <= characters:
+    while unlisted and _has_room([*oldest, *newest], characters):
         newest.insert(0, await _describe_saga(client, unlisted.pop()))
         if unlisted:
             oldest.append(await _describe_saga(client, unlisted.popleft()))
+
     gap = [f"({len(unlisted)} more, from {unlisted[0]} to {unlisted[-1]}, are not listed)"] if unlisted else []
     return "\n".join([_HEADING, *oldest, *gap, *newest])
+
+
+def _has_room(lines: list[str], characters: int) -> bool:
+    return len(lines) < _MAX_LISTED and sum(len(line) for line in lines) <= characters
 
 
 async def _describe_saga(client: Client, saga_id: str) -> str:

@@ -1,10 +1,16 @@
-"""Conversations as langchain messages, in the form that the next model call accepts."""
+"""Conversations as LangChain messages, in the form that the next model call accepts.
+
+Every model call sends the whole conversation, so one message that a provider rejects would fail all later turns. A
+turn that is rolled back may end on a call without a result, for example, and our report of the rollback is a second AI
+message in a row. ``refuse_open_calls`` repairs the first case, and ``provider_messages`` the second.
+
+This module also marks the *notices* that Countermand adds to a conversation, and keeps a transcript within its size.
+"""
 
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
-from itertools import accumulate, takewhile
 from typing import Annotated, Any, TypeVar, cast
 
 from langchain_core.messages import (
@@ -23,9 +29,10 @@ from countermand.saga.model.types import Frozen, JsonObject
 MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 MAX_CONVERSATION_BYTES = 600_000
-"""The bytes of a conversation that its transcript keeps."""
+"""How many bytes of a conversation's newest turns its transcript keeps."""
 
 _QUESTION = "I have withdrawn some messages. What is left of them?"
+"""The message, in the user's name, that the notices of an edit follow as if they were the model's answer."""
 
 
 def _without_defaults(message: AnyMessage) -> JsonObject:
@@ -48,7 +55,14 @@ Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
 
 
 class Notice(StrEnum):
-    """The kinds of messages that Countermand writes in the name of the user or the model."""
+    """The kinds of messages that Countermand writes in the name of the user or the model.
+
+    Attributes:
+        ROLLBACK: The report of a turn that did not commit.
+        SUMMARY: What replaces the old messages of a long conversation.
+        SETTLEMENT: How a rollback has ended, if that was after its turn.
+        EDIT: What remains of the messages that an edit has withdrawn.
+    """
 
     ROLLBACK = "rollback"
     SUMMARY = "summary"
@@ -93,14 +107,25 @@ def open_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
     """
     unanswered: list[ToolCall] = []
     for place, message in enumerate(messages):
-        if isinstance(message, AIMessage):
-            following = takewhile(lambda later: isinstance(later, ToolMessage), messages[place + 1 :])
-            results = Counter(result.tool_call_id for result in following if isinstance(result, ToolMessage))
-            for call in message.tool_calls:
-                if results[call["id"] or ""] == 0:
-                    unanswered.append(call)
-                results[call["id"] or ""] -= 1
+        if not isinstance(message, AIMessage):
+            continue
+        results_left = _count_leading_results(messages[place + 1 :])
+        for call in message.tool_calls:
+            call_id = call["id"] or ""
+            if results_left[call_id] == 0:
+                unanswered.append(call)
+            results_left[call_id] -= 1
     return unanswered
+
+
+def _count_leading_results(messages: Sequence[AnyMessage]) -> Counter[str]:
+    """Count the tool messages at the beginning of ``messages``, by the id of their call."""
+    results = Counter[str]()
+    for message in messages:
+        if not isinstance(message, ToolMessage):
+            break
+        results[message.tool_call_id] += 1
+    return results
 
 
 def refuse_open_calls(messages: Sequence[AnyMessage], reason: str) -> list[AnyMessage]:
@@ -138,31 +163,39 @@ _INVALID_NAME = "invalid_tool_name"
 
 
 def _with_valid_calls(messages: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
+    """Yield the messages with invalid names and ids of calls replaced, both in the calls and in their results."""
     used_ids: set[str | None] = set()
+    # The repaired calls of the last message that had calls, by their original ids.
     replaced: dict[str | None, ToolCall] = {}
     for message in messages:
-        match message:
-            case AIMessage(tool_calls=[_, *_] as calls):
-                valid = [_valid_call(call, used_ids) for call in calls]
-                replaced = {old["id"]: new for old, new in zip(calls, valid, strict=True) if new != old}
-                content = message.content
-                if isinstance(content, list):
-                    content = [_renamed(block, replaced) for block in content]
-                yield message.model_copy(update={"tool_calls": valid, "content": content}) if replaced else message
-            case ToolMessage() if call := replaced.get(message.tool_call_id):
-                yield message.model_copy(update={"tool_call_id": call["id"], "name": call["name"]})
-            case _:
-                yield message
+        if isinstance(message, AIMessage) and message.tool_calls:
+            valid = [_valid_call(call, used_ids) for call in message.tool_calls]
+            replaced = {old["id"]: new for old, new in zip(message.tool_calls, valid, strict=True) if new != old}
+            yield _with_calls(message, valid, replaced) if replaced else message
+        elif isinstance(message, ToolMessage) and message.tool_call_id in replaced:
+            call = replaced[message.tool_call_id]
+            yield message.model_copy(update={"tool_call_id": call["id"], "name": call["name"]})
+        else:
+            yield message
+
+
+def _with_calls(message: AIMessage, calls: list[ToolCall], replaced: Mapping[str | None, ToolCall]) -> AIMessage:
+    content = message.content
+    if isinstance(content, list):
+        # Some providers' clients keep a copy of each call among a message's content blocks.
+        content = [_renamed(block, replaced) for block in content]
+    return message.model_copy(update={"tool_calls": calls, "content": content})
 
 
 def _renamed(block: object, replaced: Mapping[str | None, ToolCall]) -> object:
-    """Some providers' clients keep a copy of each call among a message's content blocks."""
+    """If a content block is the copy of a replaced call, return it with that call's new id and name."""
     if not isinstance(block, dict):
         return block
     fields = cast("dict[str, Any]", block)
     key = "call_id" if "call_id" in fields else "id"
-    if key not in fields or (call := replaced.get(fields[key])) is None:
+    if key not in fields or fields[key] not in replaced:
         return fields
+    call = replaced[fields[key]]
     return fields | {key: call["id"], "name": call["name"]}
 
 
@@ -206,10 +239,18 @@ def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
     The last turn, and any messages before the first turn, are always kept.
     """
     starts = turn_starts(context)
+    if not starts:
+        return [*context]
+
     sizes = [len(Messages.dump_json([message])) for message in context]
-    before = [0, *accumulate(sizes)]
-    kept = [place for place in starts if before[-1] - before[place] <= MAX_CONVERSATION_BYTES] or starts[-1:]
-    return [*context[: starts[0]], *context[kept[0] :]] if kept else [*context]
+    first_kept = starts[0]
+    size_kept = sum(sizes[first_kept:])
+    for next_start in starts[1:]:
+        if size_kept <= MAX_CONVERSATION_BYTES:
+            break
+        size_kept -= sum(sizes[first_kept:next_start])
+        first_kept = next_start
+    return [*context[: starts[0]], *context[first_kept:]]
 
 
 # What a conversation keeps of the messages that an edit has withdrawn: the effects that remain.
@@ -232,7 +273,10 @@ class Withdrawn(Frozen):
 
 
 def edit_notices(withdrawn: Withdrawn, settlements: Sequence[AnyMessage]) -> list[AnyMessage]:
-    """Return what takes the place of the turns that an edit has withdrawn: their settlements, and what remains."""
+    """Return the messages that replace the turns which an edit has withdrawn.
+
+    They are the notices of late rollbacks (``settlements``), and a list of the effects that could not be undone.
+    """
     notices = [*settlements]
     if withdrawn.remains:
         calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)

@@ -1,9 +1,9 @@
 """Where conversations are kept: in checkpoints, with the context cache in front of them.
 
 A conversation is a thread. Its graph writes the checkpoints of its own state there. After each turn, Countermand adds
-one in a namespace of its own, the ``Context``. That names the graph's checkpoint which the next turn continues from,
-and has what the graph does not: the transcript with the turns that were rolled back, and what the policy remembers.
-The session's workflow holds only a reference to the newest one.
+a checkpoint in a namespace of its own, the ``Context``. A context names the graph's checkpoint which the next turn
+continues from. It also has what the graph does not: the transcript with the turns that were rolled back, and what the
+policy remembers. The session's workflow holds only a reference to the newest context.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class ConversationStore:
     """Reads and writes the contexts of conversations.
 
     Attributes:
-        checkpointer: Keeps them, and the threads of graphs that have no checkpointer of their own.
+        checkpointer: Keeps the contexts, and the threads of graphs that have no checkpointer of their own.
         cache: Shared by all workers; without it, each read goes to the checkpointer.
     """
 
@@ -52,6 +52,7 @@ class ConversationStore:
             reads.add(1, {"source": "database" if cached is None else "cache"})
         if cached is not None:
             return cached
+
         stored = await asyncio.to_thread(self._load, ref)
         if stored is None or stored.ref != ref or stored.tenant != tenant:
             return None
@@ -70,7 +71,9 @@ class ConversationStore:
             saved = self.checkpointer.get_tuple(at)
         except Undecodable:
             return None
-        return None if saved is None else Context.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
+        if saved is None:
+            return None
+        return Context.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
 
     def _save(self, context: Context) -> None:
         checkpoint = empty_checkpoint()
@@ -90,7 +93,7 @@ def _thread_of(ref: ContextRef) -> dict[str, str]:
 
 
 def _checkpoint_id(ref: ContextRef) -> str:
-    # A session that was reset may write another context with the same version.
+    # The digest is part of the id, because a session that was reset may write another context with the same version.
     return f"{ref.version:016}-{ref.digest}"
 
 
@@ -101,15 +104,17 @@ def step_watcher(feed: Feed) -> Watcher:
     """Return a watcher that appends each step's phases to its session's feed. It skips calls without a session."""
 
     async def watch(call: StepContext, phase: Phase) -> None:
-        if call.session is not None:
-            undo = call.key != call.step_key
-            step: JsonObject = {
-                "saga": call.saga_id,
-                "step": call.step_no,
-                "undo": undo,
-                "phase": phase,
-                "agent": call.agent,
-            }
-            await feed.for_tenant(call.principal.tenant).append(call.session, STEP, step)
+        if call.session is None:
+            return
+        # An undo has a key of its own.
+        is_undo = call.key != call.step_key
+        step: JsonObject = {
+            "saga": call.saga_id,
+            "step": call.step_no,
+            "undo": is_undo,
+            "phase": phase,
+            "agent": call.agent,
+        }
+        await feed.for_tenant(call.principal.tenant).append(call.session, STEP, step)
 
     return watch

@@ -1,4 +1,12 @@
-"""The client's side of a conversation: send a message, watch its saga, and receive the answer."""
+"""The client's side of a conversation: send a message, watch its saga, and receive the answer.
+
+A turn can take days, so sending a message and getting its answer are separate steps::
+
+    ticket = await chat.say(Say(text="Book the Ritz"))    # returns once the session has queued the message
+    result = await chat.result(ticket)                    # any process that has the ticket can wait for it
+
+``Editing`` replaces an earlier message, after undoing what that message and the later ones have done.
+"""
 
 import asyncio
 import json
@@ -57,7 +65,10 @@ POLL_INTERVAL = timedelta(milliseconds=100)
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _REASON = "its message was edited or answered again"
+"""The reason, for the audit log, with which an edit undoes a saga."""
+
 _MAX_ARGS = 200
+"""How many characters of a call's arguments the list of an edit's effects shows."""
 
 
 class SessionClosed(CountermandError):
@@ -113,16 +124,24 @@ class Chat:
             NotEditable: It is an edit that the session refuses.
         """
         if idempotency_key is not None:
-            message = message.model_copy(update={"turn_id": digest([message.by, check_key(idempotency_key)])[-32:]})
+            # The user is part of the id, so that two users of one session can choose the same key.
+            turn_id = digest([message.by, check_key(idempotency_key)])[-32:]
+            message = message.model_copy(update={"turn_id": turn_id})
         message = await self._shortened(message)
+
         while True:
             ticket = await self._send(message, idempotency_key)
-            is_running = ticket.is_repeat and ticket.state is TurnState.RUNNING
-            turn = await describe_workflow(self.client, ticket.saga_id) if is_running else None
-            if turn is None or turn.close_time is None:
+            if not await self._is_outdated(ticket):
                 return ticket
-            # The turn has closed, but the session has not seen that yet. Wait: a rolled-back turn must run again.
+            # The session has to learn of the turn's end first: if the turn was rolled back, the message runs again.
             await asyncio.sleep(POLL_INTERVAL.total_seconds())
+
+    async def _is_outdated(self, ticket: TurnTicket) -> bool:
+        """Whether a repeated message got a turn that the session takes for running, although it has ended."""
+        if not ticket.is_repeat or ticket.state is not TurnState.RUNNING:
+            return False
+        turn = await describe_workflow(self.client, ticket.saga_id)
+        return turn is not None and turn.close_time is not None
 
     async def _shortened(self, message: Say) -> Say:
         """Store a long text in a workflow of its own, so that the session's history does not grow with it."""
@@ -139,6 +158,7 @@ class Chat:
         return message.model_copy(update={"text": "…", "stored": stored})
 
     async def _send(self, message: Say, idempotency_key: str | None) -> TurnTicket:
+        """Send a message once, as an update that also starts the session if necessary."""
         start = WithStartWorkflowOperation(
             ChatSession.run,
             SessionInput(
@@ -153,7 +173,7 @@ class Chat:
             # Turn numbers are part of saga ids, which are never reused: so a closed session stays closed.
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             search_attributes=owned_by(self.options, Principal(user=message.by, tenant=self.tenant)),
-            # Everything that the session starts inherits it, so that tenants share busy workers equally.
+            # All that the session starts inherits this key, so that tenants share busy workers equally.
             priority=Priority(fairness_key=self.tenant),
         )
         try:
@@ -167,13 +187,18 @@ class Chat:
             refused = error.cause if isinstance(error.cause, ApplicationError) else None
             if refused is not None and refused.type == KEY_REUSED:
                 raise IdempotencyError(idempotency_key or message.turn_id) from None
-            if refused is not None and refused.type == NOT_EDITABLE:
-                raise NotEditable(refused.message) from error
-            if refused is not None and refused.type == BUSY:
-                raise SessionBusy(f"session {self.session!r}: {refused.message}") from error
-            if refused is not None and refused.type == TOOL_MISSING:
-                raise ToolNotServed(f"the graph can't run: {refused.message}") from error
-            raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
+            raise self._error_for(refused) from error
+
+    def _error_for(self, refused: ApplicationError | None) -> CountermandError:
+        """Translate the session's refusal of a message. None means that the session's workflow has ended."""
+        if refused is not None:
+            if refused.type == NOT_EDITABLE:
+                return NotEditable(refused.message)
+            if refused.type == BUSY:
+                return SessionBusy(f"session {self.session!r}: {refused.message}")
+            if refused.type == TOOL_MISSING:
+                return ToolNotServed(f"the graph can't run: {refused.message}")
+        return SessionClosed(f"session {self.session!r} is closed: choose another --session")
 
     async def check_unchanged(self, name: str) -> None:
         """Check that an existing session has this chat's settings, so that reusing it can't bypass a stricter policy.
@@ -188,7 +213,10 @@ class Chat:
     async def first_unfinished_turn(self) -> int | None:
         """Return the number of the turn that is being answered; None if there is none. This needs no worker."""
         session = await if_found(self.client.get_workflow_handle(self.session).describe())
-        for child in session.raw_description.pending_children if session else ():
+        if session is None:
+            return None
+        for child in session.raw_description.pending_children:
+            # The child is a ``SessionTurn``, which begins before its turn's workflow and ends after it.
             turn = int(child.workflow_id.removeprefix(f"{self.session}/m"))
             saga = await if_found(self.client.get_workflow_handle(turn_id_of(self.session, turn)).describe())
             if saga is None or saga.status is WorkflowExecutionStatus.RUNNING:
@@ -223,7 +251,7 @@ class Chat:
             principal=Principal(user=by, tenant=self.tenant),
             confirmed=True,
             dry_run=True,
-            # Lists of sagas leave it out, and recovery has nothing to undo.
+            # A dry run has no effects, so neither lists of sagas nor recovery need to find it.
             options=self.options.model_copy(update={"visibility": False}),
         )
         return await self.client.execute_workflow(
@@ -242,18 +270,22 @@ class Chat:
         answer = asyncio.create_task(self.result(ticket))
         words: asyncio.Queue[str] = asyncio.Queue()
         following = asyncio.create_task(self._read_words(ticket, words))
-        seen: SagaReport | None = None
+        last_report: SagaReport | None = None
         try:
             while not answer.done():
-                await asyncio.wait({answer}, timeout=1 if seen and seen.pending else POLL_INTERVAL.total_seconds())
+                # A wait for a provider can be long, so the saga is queried less often meanwhile.
+                waits_for_provider = last_report is not None and bool(last_report.pending)
+                await asyncio.wait({answer}, timeout=1 if waits_for_provider else POLL_INTERVAL.total_seconds())
                 while not words.empty():
                     yield words.get_nowait()
-                running = not answer.done()
-                report = await self.report(ticket) if running else None
-                if report is not None and report != seen:
-                    seen = report
+                if answer.done():
+                    break
+                report = await self.report(ticket)
+                if report is not None and report != last_report:
+                    last_report = report
                     yield report
-            if answer.exception() is None and answer.result().saga != seen:
+
+            if answer.exception() is None and answer.result().saga != last_report:
                 yield answer.result().saga
         finally:
             answer.cancel()
@@ -263,9 +295,11 @@ class Chat:
         """The report of a turn's saga; None if it has not started, or no worker responds."""
         saga_id = ticket.saga_id
         if self.graph.keep_open:
+            # The ticket then names a ``RelayedTurn``, whose input names the saga. A queued turn has no input yet.
             with suppress(RPCError):
-                relay = (await read_start_input(self.client, saga_id, TurnInput)).relay
-                saga_id = relay.saga if relay else saga_id
+                turn = await read_start_input(self.client, saga_id, TurnInput)
+                if turn.relay:
+                    saga_id = turn.relay.saga
         return await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)
 
     async def _read_words(self, ticket: TurnTicket, words: asyncio.Queue[str]) -> None:
@@ -298,7 +332,7 @@ class Chat:
                 await asyncio.sleep(POLL_INTERVAL.total_seconds())
             except WorkflowFailureError as error:
                 why = as_one_line(str(error.cause))
-                outcome = "a person settles it" if why == STOPPED else "recovery undoes it"
+                outcome = "a person has to resolve it" if why == STOPPED else "recovery undoes it"
                 raise TurnLost(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
 
     async def cancel(self, ticket: TurnTicket, reason: str) -> None:
@@ -306,6 +340,7 @@ class Chat:
         ended = asyncio.create_task(self._wait_until_ended(ticket))
         try:
             while not ended.done():
+                # The request fails while the turn is queued, because its workflow does not exist yet.
                 with suppress(RPCError):
                     await self.client.get_workflow_handle(ticket.saga_id).cancel(reason=reason)
                     return
@@ -320,6 +355,7 @@ class Chat:
 
 
 def _authority(session: SessionInput | Chat) -> object:
+    """The settings that can't change during a conversation."""
     return session.tenant, session.model, session.graph.authority
 
 
@@ -331,6 +367,8 @@ def _authority(session: SessionInput | Chat) -> object:
 
 @dataclass(frozen=True)
 class _Saga:
+    """A saga that an edit withdraws, with its effects that may still be in place."""
+
     id: str
     is_open: bool
     effects: tuple[WithdrawnEffect, ...]
@@ -358,17 +396,20 @@ class Editing:
     @classmethod
     async def read(cls, chat: Chat, turn: int, newest: int | None = None) -> Self:
         """Read what an edit would undo, up to the turn ``newest`` or the last one. Raises ``NotEditable``."""
-        said, session = await _input_of(chat, turn), chat.client.get_workflow_handle(chat.session)
-        newest = newest or (await session.query(ChatSession.status)).turns[-1].turn
-        # What an earlier edit of this message has left is listed again.
-        first = said.withdrawn.first if said.withdrawn else turn
-        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), context=said.context)
+        edited = await _input_of(chat, turn)
+        session = chat.client.get_workflow_handle(chat.session)
+        if not newest:
+            status = await session.query(ChatSession.status)
+            newest = status.turns[-1].turn
+
+        # If this message has itself replaced another, the effects that the earlier edit has left are listed again.
+        first = edited.withdrawn.first if edited.withdrawn else turn
+        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), context=edited.context)
         if problem := await session.query(ChatSession.why_not_editable, edit):
-            return cls(chat, edit, said.attachments, problem)
-        turns = await bounded_gather(lambda number: _input_of(chat, number), range(newest, first - 1, -1))
-        ids = dict.fromkeys(one.relay.saga if one.relay else f"{chat.session}/t{one.turn}" for one in turns)
-        sagas = await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), ids)
-        return cls(chat, edit, said.attachments, "", tuple(sagas))
+            return cls(chat, edit, edited.attachments, problem)
+
+        sagas = await _read_sagas_of_turns(chat, first, newest)
+        return cls(chat, edit, edited.attachments, problem="", sagas=tuple(sagas))
 
     @property
     def effects(self) -> list[WithdrawnEffect]:
@@ -388,10 +429,18 @@ class Editing:
             actor: Who has confirmed the undos, as the audit log names people.
             idempotency_key: As in ``Chat.say``.
         """
-        remains = [effect for saga in self.sagas for effect in await _undo(self.chat.client, saga, actor)]
-        withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
-        # With a problem nothing was undone, so the session must refuse it, unless it is a repeat.
-        edit = self.edit.model_copy(update={"newest": 0} if self.problem else {"withdrawn": withdrawn})
+        remains: list[WithdrawnEffect] = []
+        for saga in self.sagas:
+            remains += await _undo(self.chat.client, saga, actor)
+
+        if self.problem:
+            # Nothing was undone, so the session must refuse the edit, which it does for a wrong ``newest``. The
+            # message is sent all the same: if it repeats an edit that was accepted, it gets that edit's ticket.
+            edit = self.edit.model_copy(update={"newest": 0})
+        else:
+            withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
+            edit = self.edit.model_copy(update={"withdrawn": withdrawn})
+
         message = message.model_copy(update={"edit": edit, "attachments": self.attachments})
         try:
             return await self.chat.say(message, idempotency_key)
@@ -400,32 +449,45 @@ class Editing:
 
 
 async def _input_of(chat: Chat, turn: int) -> TurnInput:
-    said = await if_found(read_start_input(chat.client, f"{chat.session}/t{turn}", TurnInput))
-    if said is None:
+    turn_input = await if_found(read_start_input(chat.client, turn_id_of(chat.session, turn), TurnInput))
+    if turn_input is None:
         raise NotEditable(f"message {turn} has not been answered, or is too old to be edited")
-    return said
+    return turn_input
+
+
+async def _read_sagas_of_turns(chat: Chat, first: int, last: int) -> list[_Saga]:
+    """Read the sagas of the turns from ``first`` to ``last``, newest first."""
+    turns = await bounded_gather(lambda number: _input_of(chat, number), range(last, first - 1, -1))
+    saga_ids = [turn.relay.saga if turn.relay else turn_id_of(chat.session, turn.turn) for turn in turns]
+    # With ``keep_open``, several turns share one saga.
+    distinct_ids = dict.fromkeys(saga_ids)
+    return await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), distinct_ids)
 
 
 async def _read_saga(client: Client, saga_id: str) -> _Saga:
-    saga, tools = await read_saga(client, saga_id), await tools_for(client, saga_id)
-    is_open, left = saga.running and saga.state is SagaState.OPEN, {residual.step_no for residual in saga.residuals}
-    steps = [
-        (step, tool)
-        for step in reversed(saga.steps)
-        if saga.state is not SagaState.COMPENSATED and (tool := tools.named(step.tool)).effect is not Effect.READ
-        if step.no in left or step.in_effect
-    ]
+    """Read which effects of a saga may be in place, and which of them an edit can undo."""
+    saga = await read_saga(client, saga_id)
+    tools = await tools_for(client, saga_id)
+    is_open = saga.running and saga.state is SagaState.OPEN
+    if saga.state is SagaState.COMPENSATED:
+        return _Saga(saga_id, is_open, effects=())
+
+    residual_steps = {residual.step_no for residual in saga.residuals}
+    writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not Effect.READ]
+    steps = [step for step in writes if step.no in residual_steps or step.in_effect]
+
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.
-    undoes = saga.state in LASTING or (is_open and all(tool.effect is Effect.COMPENSABLE for _, tool in steps))
-    effects = [
-        WithdrawnEffect(
-            saga=saga_id,
-            tool=step.tool,
-            args=cut_text(json.dumps(masked_json(step.args), ensure_ascii=False), _MAX_ARGS),
-            undo=(describe_undo(tool) or "undo") if undoes and tool.effect is Effect.COMPENSABLE else "",
-        )
-        for step, tool in steps
-    ]
+    is_before_pivot = all(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps)
+    can_be_undone = saga.state in LASTING or (is_open and is_before_pivot)
+
+    effects: list[WithdrawnEffect] = []
+    for step in steps:
+        tool = tools.named(step.tool)
+        undo = ""
+        if can_be_undone and tool.effect is Effect.COMPENSABLE:
+            undo = describe_undo(tool) or "undo"
+        args = cut_text(json.dumps(masked_json(step.args), ensure_ascii=False), _MAX_ARGS)
+        effects.append(WithdrawnEffect(saga=saga_id, tool=step.tool, args=args, undo=undo))
     return _Saga(saga_id, is_open, tuple(effects))
 
 
@@ -438,4 +500,8 @@ async def _undo(client: Client, saga: _Saga, actor: str) -> tuple[WithdrawnEffec
             await handle.result()
     elif saga.is_undoable and await revocable(client, saga.id):
         await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON)
-    return (await _read_saga(client, saga.id)).effects if saga.effects else ()
+
+    if not saga.effects:
+        return ()
+    afterwards = await _read_saga(client, saga.id)
+    return afterwards.effects

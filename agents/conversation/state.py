@@ -15,10 +15,10 @@ from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
 
 MAX_TEXT = 16_000
-"""Characters of one user message."""
+"""The most characters that a user's message may have."""
 
 MAX_INLINE = 500
-"""Characters of a message that its session's history has. A longer one is stored elsewhere."""
+"""The most characters of a message that go into its session's history. A longer text is stored elsewhere."""
 
 TURNS_PER_RUN = 200
 """Continue as new long before the limits of a run (2,000 updates, 51,200 events)."""
@@ -71,7 +71,8 @@ class Say(Frozen):
         """A digest of the message, to detect a reused ``turn_id``; short, because a session keeps thousands."""
         files = [file.sha256 for file in self.attachments]
         text = self.stored.digest if self.stored else self.text
-        return digest([text, self.confirmed, self.edit and self.edit.turn, *files])[-16:]
+        edited_turn = self.edit.turn if self.edit else None
+        return digest([text, self.confirmed, edited_turn, *files])[-16:]
 
 
 class TurnTicket(Frozen):

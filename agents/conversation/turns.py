@@ -106,6 +106,7 @@ class SessionTurn:
     @workflow.run
     async def run(self, request: TurnRequest) -> TurnSummary:
         """Run the turn, and store the context that follows it."""
+        # A cancel must not stop this task. The cancelled turn rolls back, and the context has to record that too.
         answering = asyncio.create_task(self._answer(request))
         try:
             await asyncio.shield(answering)
@@ -119,12 +120,18 @@ class SessionTurn:
         result = await self._run_turn(turn, turn_id_of(request.session, request.turn))
         if result is None:
             return TurnSummary(context=turn.context)
-        # A conversation whose state is gone must not start over without what its policy remembers.
-        context = turn.context if turn.refusal else await _in_store("keep_turn", [turn, result], ContextRef | None)
+
+        if turn.refusal:
+            # No context is written. A conversation whose state is gone must not start over without what its policy
+            # remembers.
+            context = turn.context
+        else:
+            context = await _in_store("keep_turn", [turn, result], ContextRef | None)
         had_effects = bool(result.saga.steps) and not result.no_effect
         return TurnSummary(context=context, ending=result.ending, had_effects=had_effects)
 
     async def _run_turn(self, turn: TurnInput, turn_id: str) -> TurnResult | None:
+        """Start the turn's workflow and return its result; None if it was terminated."""
         try:
             handle = await start_turn(turn, turn_id)
         except WorkflowAlreadyStartedError:
@@ -135,11 +142,12 @@ class SessionTurn:
         try:
             return await handle
         except ChildWorkflowError as error:
-            # It was terminated: recovery undoes it, and the conversation continues without it.
+            # The turn was terminated. Recovery undoes its saga, and the conversation continues without the turn.
             workflow.logger.warning("turn %s ended without an answer: %s", turn_id, error)
             return None
 
     async def _cancel_turn(self, request: TurnRequest) -> None:
+        """Pass this workflow's cancel on to the turn, as soon as there is a turn to receive it."""
         await workflow.wait_condition(lambda: self._has_started_turn)
         reason = workflow.cancellation_reason() or "the session was cancelled"
         await cancel_workflow(turn_id_of(request.session, request.turn), reason)
@@ -155,10 +163,13 @@ def message_id_of(session: str, turn: int) -> str:
     return f"{session}/m{turn}"
 
 
-async def after_reset(waiting: Any, workflow_id: str) -> Any:  # noqa: ANN401 - an activity, and its result
-    """Wait for a child that an earlier run of the calling workflow has started."""
+async def after_reset(waiting_activity: Any, workflow_id: str) -> Any:  # noqa: ANN401 - an activity, and its result
+    """Wait for a child that was started before the calling workflow was reset.
+
+    The new run has no handle for that child, so an activity waits for it through a client.
+    """
     return await workflow.execute_activity(
-        waiting,
+        waiting_activity,
         workflow_id,
         summary="result of the turn before the reset",
         start_to_close_timeout=_RESET_TIMEOUT,
@@ -182,7 +193,7 @@ async def add_settlements(settled: Settled) -> ContextRef | None:
 
 
 async def _in_store(name: str, args: list[object], result_type: Any) -> Any:  # noqa: ANN401 - of that type
-    # No history has the arguments of a local activity.
+    """Run one of ``ContextActivities`` as a local activity, whose large arguments stay out of the history."""
     return await workflow.execute_local_activity(
         name, args=args, result_type=result_type, start_to_close_timeout=_STORE_TIMEOUT
     )
@@ -219,12 +230,13 @@ class _Conversation:
     carried: _Carried
 
     def adding(self, messages: Sequence[AnyMessage], **carried: object) -> Self:
-        """The next version, with more messages and other values to carry."""
+        """Return the next version, with ``messages`` appended, and the named fields of ``carried`` replaced."""
         changed = self.carried.model_copy(update={"said": self.carried.said + len(messages), **carried})
         kept = drop_oldest_turns([*self.messages, *messages])
         return replace(self, version=self.version + 1, messages=kept, carried=changed)
 
     def as_context(self) -> Context:
+        """Convert to the stored form. The graph's values are stored once, as ``state``; ``_read`` moves them back."""
         return Context(
             tenant=self.tenant,
             session=self.session,
@@ -259,20 +271,23 @@ class ContextActivities:
             withdrawn=message.edit.withdrawn if message.edit else None,
             options=request.options,
         )
+
         text = await _text_of(message)
         conversation = await self._read(request.session, request.tenant, request.context)
         context = request.context
         if conversation is not None and message.edit is not None:
             conversation = await self._cut_back(conversation, message.edit)
-            context = await self.store.write(conversation.as_context()) if conversation else context
+            if conversation is not None:
+                context = await self.store.write(conversation.as_context())
         if conversation is None:
             return turn.model_copy(update={"refusal": EXPIRED})
         if text is None:
             return turn.model_copy(update={"refusal": "the message is no longer stored: send it again"})
+
         carried = conversation.carried
         continued = {
             "text": masked(text),
-            "graph": _asking_for(request.graph, carried.asked_tools),
+            "graph": _requiring_approval(request.graph, carried.asked_tools),
             "context": context,
             "said": carried.said,
             "thread": carried.thread,
@@ -286,8 +301,9 @@ class ContextActivities:
         conversation = await self._read(turn.session or "", turn.principal.tenant, turn.context)
         if conversation is None:
             return turn.context
-        # A file that the provider did not accept would make every later turn fail too.
-        said = user_message(turn.text, turn.attachments if result.usage else ())
+        # Files are kept only if a model has answered. A file that its provider rejects would fail every later turn.
+        has_model_answered = bool(result.usage)
+        said = user_message(turn.text, turn.attachments if has_model_answered else ())
         conversation = conversation.adding(
             [said, *result.conversation], thread=result.thread, seen=result.session_state
         )
@@ -306,9 +322,13 @@ class ContextActivities:
         """The conversation as of a context; an empty one without a context, and None if that is no longer stored."""
         if ref is None:
             return _Conversation(session, tenant, 0, (), _Carried())
-        context = await self.store.read(ref, tenant) if ref.session == session else None
+        if ref.session != session:
+            # An edit's reference comes from the client, and must not reach another conversation.
+            return None
+        context = await self.store.read(ref, tenant)
         if context is None:
             return None
+
         carried = _Carried.model_validate(context.carried)
         thread = carried.thread.model_copy(update={"values": context.state})
         carried = carried.model_copy(update={"thread": thread})
@@ -319,24 +339,29 @@ class ContextActivities:
         before = await self._read(now.session, now.tenant, edit.context)
         if before is None:
             return None
-        # They may be about the sagas of messages that are kept.
+
+        # Notices of late rollbacks are kept, because they may be about the sagas of messages before the edited one.
         settlements = [
             message
             for message in now.messages
             if is_notice(message, Notice.SETTLEMENT) and message not in before.messages
         ]
         asked_tools = {*now.carried.asked_tools, *(effect.tool for effect in edit.withdrawn.remains)}
-        return replace(before, version=now.version).adding(
-            edit_notices(edit.withdrawn, settlements), seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools))
-        )
+        notices = edit_notices(edit.withdrawn, settlements)
+        # The messages go back, but the versions of a conversation keep rising.
+        rewound = replace(before, version=now.version)
+        return rewound.adding(notices, seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools)))
 
 
 async def _text_of(message: Say) -> str | None:
+    """The whole text of a message; None if it was stored separately, and has expired."""
     if message.stored is None:
         return message.text
     return await if_found(read_start_input(activity.client(), message.stored.workflow_id, str))
 
 
-def _asking_for(graph: ServedGraph, tools: Sequence[str]) -> ServedGraph:
+def _requiring_approval(graph: ServedGraph, tools: Sequence[str]) -> ServedGraph:
+    """Return the graph with a policy under which every call of these tools needs an approval."""
     approvals = graph.policy.approvals | dict.fromkeys(tools, "always")
-    return graph.model_copy(update={"policy": graph.policy.model_copy(update={"approvals": approvals})})
+    policy = graph.policy.model_copy(update={"approvals": approvals})
+    return graph.model_copy(update={"policy": policy})

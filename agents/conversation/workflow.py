@@ -1,7 +1,18 @@
-"""``ChatSession``: orders the turns of one conversation, and names the context that the next one continues."""
+"""``ChatSession``: orders the turns of one conversation, and names the context that the next one continues.
+
+Two messages that are answered at the same time would each continue the same context, and one answer would be lost. So
+every message goes through this workflow, which gives it a number and runs one turn at a time::
+
+    say(id=a)    turn 1 starts
+    say(id=b)    turn 2 is queued, and starts with the context that turn 1 has left
+    say(id=a)    a client's retry: it gets the ticket of turn 1 again, unless turn 1 was rolled back
+
+The session also keeps the conversation's *facts*: small named values that tools and MCP clients store.
+"""
 
 import asyncio
 from collections import deque
+from typing import NamedTuple
 
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
@@ -43,10 +54,18 @@ MAX_TURNS = 4_000
 SHOWN_TURNS = 100
 """How many of the newest turns a status includes."""
 
-CLOSED, BUSY = "SessionClosed", "SessionBusy"
-"""The errors for a message that is not accepted: the session takes no more messages, or none for now."""
+# The types of the errors with which a session refuses a message. ``Chat`` raises the exceptions of these names.
+CLOSED = "SessionClosed"
+BUSY = "SessionBusy"
+KEY_REUSED = "IdempotencyError"
+NOT_EDITABLE = "NotEditable"
 
-KEY_REUSED, NOT_EDITABLE = "IdempotencyError", "NotEditable"
+
+class _Accepted(NamedTuple):
+    """What a session keeps of each message, to recognize a repeat: ``Say.turn_id``, and the digest ``Say.content``."""
+
+    turn_id: str
+    content: str
 
 
 @workflow.defn(name="ChatSession")
@@ -58,45 +77,61 @@ class ChatSession:
         self._start = start
         self._id = workflow.info().workflow_id
         self._context = start.context
-        self._turn_ids = [*start.turn_ids]
-        self._contents = [*start.contents]
-        self._turns = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
+        self._facts = {fact.name: fact for fact in start.facts}
+
+        # The messages so far. Turns are numbered from 1, and a repeated id belongs to its latest turn.
+        self._accepted = [_Accepted(*message) for message in zip(start.turn_ids, start.contents, strict=True)]
+        self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
+        self._queue = deque(start.queued)
+        self._ended_turns = len(start.turn_ids) - len(start.queued)
+        self._child_started = False
+
+        # How the turns have ended. ``SessionInput`` describes each of these.
         self._rolled_back = {*start.rolled_back}
         self._kept_turns = [*start.kept_turns]
         self._turns_with_effects = [*start.turns_with_effects]
         self._open_since = start.open_since
-        self._queue = deque(start.queued)
-        self._ended_turns = len(start.turn_ids) - len(start.queued)
+        # The reports of rollbacks that have ended after their turns, and that the context does not mention yet.
+        self._late_reports: list[SagaReport] = []
+
+        # Reasons for this run to end.
         self._closed = start.closed
         self._cancelled = False
         self._is_history_outdated = False
-        self._child_started = False
-        self._settled: list[SagaReport] = []
-        self._facts = {fact.name: fact for fact in start.facts}
 
     @workflow.run
     async def run(self, start: SessionInput) -> SessionStatus:
-        """Serve turns until closed or cancelled."""
+        """Serve turns until the session is closed or cancelled, and continue as new whenever the history is long."""
         try:
-            until = self._ended_turns + start.turns_per_run
-            while self._ended_turns < until and not (self._cancelled or self._needs_new_history()):
-                await workflow.wait_condition(self._can_proceed)
-                if self._settled:
-                    await self._add_settlements()
-                elif self._queue:
-                    await self._run_turn(self._queue.popleft())
-                else:
-                    break
+            await self._serve_turns(last_turn=self._ended_turns + start.turns_per_run)
         except asyncio.CancelledError:
-            self._closed = self._cancelled = True
+            self._closed = True
+            self._cancelled = True
+
+        # An update that is still running when this run ends would fail for its client.
         await uninterrupted(workflow.wait_condition(workflow.all_handlers_finished))
-        while self._settled:
+        while self._late_reports:
             await uninterrupted(self._add_settlements())
-        self._cancelled = self._cancelled or workflow.cancellation_reason() is not None
-        if not self._cancelled and (self._queue or not self._closed):
+        if workflow.cancellation_reason() is not None:
+            # The cancel may have arrived during the waits above, which ignore it.
+            self._cancelled = True
+
+        has_more_to_serve = bool(self._queue) or not self._closed
+        if has_more_to_serve and not self._cancelled:
             workflow.continue_as_new(self._next_input())
         await self._abandon_open_saga("the conversation was closed")
         return self.status()
+
+    async def _serve_turns(self, last_turn: int) -> None:
+        """Run turns up to ``last_turn``. Return earlier if the session ends, or needs a new history."""
+        while self._ended_turns < last_turn and not self._cancelled and not self._needs_new_history():
+            await workflow.wait_condition(self._can_proceed)
+            if self._late_reports:
+                await self._add_settlements()
+            elif self._queue:
+                await self._run_turn(self._queue.popleft())
+            else:
+                return
 
     @workflow.signal(name="countermand.renew_history")
     def renew_history(self, _reason: str) -> None:
@@ -106,29 +141,35 @@ class ChatSession:
     @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
         """Queue a message, unless it is a repeat, and return its turn's ticket without waiting for the answer."""
-        if is_new := self._is_new(message):
-            self._turn_ids.append(message.turn_id)
-            self._contents.append(message.content)
-            self._turns[message.turn_id] = len(self._turn_ids)
+        is_new = self._is_new(message)
+        if is_new:
+            self._accepted.append(_Accepted(message.turn_id, message.content))
+            self._turn_by_id[message.turn_id] = len(self._accepted)
             self._queue.append(message)
-        return self._ticket(self._turns[message.turn_id]).model_copy(update={"is_repeat": not is_new})
+        ticket = self._ticket(self._turn_by_id[message.turn_id])
+        return ticket.model_copy(update={"is_repeat": not is_new})
 
     def _is_new(self, message: Say) -> bool:
-        return message.turn_id not in self._turns or self._turns[message.turn_id] in self._rolled_back
+        """Whether a message needs a turn. A repeat needs one only if its earlier turn was rolled back."""
+        earlier_turn = self._turn_by_id.get(message.turn_id)
+        return earlier_turn is None or earlier_turn in self._rolled_back
 
     @say.validator
     def _check_say(self, message: Say) -> None:
         if self._closed or workflow.cancellation_reason() is not None:
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
-        if message.turn_id in self._turns and self._contents[self._turns[message.turn_id] - 1] != message.content:
+        earlier_turn = self._turn_by_id.get(message.turn_id)
+        if earlier_turn is not None and self._accepted[earlier_turn - 1].content != message.content:
             raise ApplicationError("its id was used for another message", type=KEY_REUSED)
         if not self._is_new(message):
+            # A repeat only gets its ticket, so the remaining checks don't apply.
             return
+
         if message.edit and (problem := self.why_not_editable(message.edit)):
             raise ApplicationError(problem, type=NOT_EDITABLE)
         if missing := set(self._start.graph.tools) - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
-        if len(self._turn_ids) >= MAX_TURNS:
+        if len(self._accepted) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)
         if len(self._queue) >= MAX_QUEUED:
             raise ApplicationError(
@@ -138,9 +179,9 @@ class ChatSession:
     @workflow.query(name="countermand.why_not_editable")
     def why_not_editable(self, edit: Edit) -> str:
         """Return why an edit would be refused now, or an empty string. Clients check this before undoing anything."""
-        if self._closed or len(self._turn_ids) >= MAX_TURNS:
+        if self._closed or len(self._accepted) >= MAX_TURNS:
             return "the conversation accepts no more messages: start another one"
-        if edit.newest != len(self._turn_ids):
+        if edit.newest != len(self._accepted):
             return "the conversation has continued meanwhile: look at it again"
         if self._ended_turns < edit.newest:
             return "a message is still being answered: wait for it, or stop it"
@@ -156,21 +197,25 @@ class ChatSession:
     @workflow.signal(name=SETTLED)
     def settled(self, report: SagaReport) -> None:
         """Add a notice to the conversation that says how the rollback of an earlier turn ended."""
-        self._settled.append(report)
+        self._late_reports.append(report)
 
     async def _add_settlements(self) -> None:
-        """Runs between turns, so that no turn overwrites the notices."""
-        reports = tuple(self._settled)
+        """Add notices of late rollbacks to the context. This runs between turns, so that no turn overwrites them."""
+        reports = tuple(self._late_reports)
         settled = Settled(session=self._id, tenant=self._start.tenant, context=self._context, reports=reports)
         self._context = await add_settlements(settled)
-        del self._settled[: len(reports)]
+        # More reports may have arrived meanwhile.
+        del self._late_reports[: len(reports)]
+
         if self._open_since and any(report.id == self._saga_id(self._open_since) for report in reports):
+            # The open saga has ended between two turns, as when no reply came in time. The next message begins another.
             self._open_since = None
 
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
-        newest = tuple(map(self._ticket, range(1, len(self._turn_ids) + 1)[-SHOWN_TURNS:]))
+        turns = range(1, len(self._accepted) + 1)
+        newest = tuple(self._ticket(turn) for turn in turns[-SHOWN_TURNS:])
         return SessionStatus(session=self._id, tenant=self._start.tenant, context=self._context, turns=newest)
 
     @workflow.query(name=TRANSACTIONS)
@@ -207,6 +252,7 @@ class ChatSession:
             raise ApplicationError(f"a session has at most {MAX_FACTS} facts: overwrite one", type="TooManyFacts")
         if problem := violation(put.model_dump(mode="json")):
             raise ApplicationError(f"fact {put.name!r}: {problem}", type="FactNoJson")
+
         size = json_bytes(put.model_dump(mode="json"))
         if size > MAX_FACT_BYTES:
             raise ApplicationError(
@@ -220,33 +266,39 @@ class ChatSession:
             )
 
     def _ticket(self, turn: int) -> TurnTicket:
-        turn_id, state = self._turn_ids[turn - 1], TurnState.QUEUED
+        return TurnTicket(
+            turn=turn,
+            saga_id=turn_id_of(self._id, turn),
+            turn_id=self._accepted[turn - 1].turn_id,
+            state=self._state_of(turn),
+        )
+
+    def _state_of(self, turn: int) -> TurnState:
         if turn <= self._ended_turns:
-            state = TurnState.ENDED
-        elif turn == self._ended_turns + 1 and not self._cancelled:
-            state = TurnState.RUNNING
-        return TurnTicket(turn=turn, saga_id=turn_id_of(self._id, turn), turn_id=turn_id, state=state)
+            return TurnState.ENDED
+        if turn == self._ended_turns + 1 and not self._cancelled:
+            return TurnState.RUNNING
+        return TurnState.QUEUED
 
     def _saga_id(self, turn: int) -> str:
         """The id of the saga that a turn begins."""
         return f"{self._id}/s{turn}" if self._start.graph.keep_open else turn_id_of(self._id, turn)
 
     def _can_proceed(self) -> bool:
-        return bool(self._queue or self._settled) or self._closed or self._needs_new_history()
+        return bool(self._queue or self._late_reports) or self._closed or self._needs_new_history()
 
     def _needs_new_history(self) -> bool:
         return self._is_history_outdated or workflow.info().is_continue_as_new_suggested()
 
     async def _run_turn(self, message: Say) -> None:
+        """Run the next turn to its end. If the session is cancelled meanwhile, cancel the turn, and still wait."""
         turn = self._ended_turns + 1
         if message.edit:
+            # The edited turn and all later ones are withdrawn. The client has undone their sagas, also an open one.
             del self._kept_turns[self._kept_turns.index(message.edit.turn) :]
             self._open_since = None
-        relay = None
-        if self._start.graph.keep_open:
-            self._open_since = self._open_since or turn
-            saga_id = self._saga_id(self._open_since)
-            relay = Relay(turn=turn_id_of(self._id, turn), saga=saga_id, continues=self._open_since < turn)
+        relay = self._join_open_saga(turn) if self._start.graph.keep_open else None
+
         request = TurnRequest(
             session=self._id,
             tenant=self._start.tenant,
@@ -269,6 +321,13 @@ class ChatSession:
             self._cancelled = True
         self._ended_turns = turn
 
+    def _join_open_saga(self, turn: int) -> Relay:
+        """Assign a turn to the saga that waits for a message. If none waits, the turn begins one."""
+        if self._open_since is None:
+            self._open_since = turn
+        saga_id = self._saga_id(self._open_since)
+        return Relay(turn=turn_id_of(self._id, turn), saga=saga_id, continues=self._open_since < turn)
+
     async def _cancel_child(self, turn: int) -> None:
         """Cancel a turn with the session's reason; the caller still waits for its answer."""
         await workflow.wait_condition(lambda: self._child_started)
@@ -276,18 +335,23 @@ class ChatSession:
         await cancel_workflow(message_id_of(self._id, turn), reason)
 
     async def _run_child(self, request: TurnRequest) -> None:
-        summary = await self._summary_of(request) or TurnSummary(context=self._context)
+        """Run a turn's ``SessionTurn``, and record how the turn has ended."""
+        summary = await self._summary_of(request)
+        if summary is None:
+            summary = TurnSummary(context=self._context)
         self._context = summary.context
+
         begins_saga = self._open_since in {None, request.turn}
         if begins_saga and summary.had_effects:
             self._turns_with_effects.append(request.turn)
         if summary.ending is None:
             await self._abandon_open_saga("its turn was terminated")
             return
+
         self._kept_turns.append(request.turn)
         if summary.ending is not Ending.OPEN:
             self._open_since = None
-        # A later message of a saga, such as "yes", means nothing without the earlier ones.
+        # Only a saga's first message may be tried again. A later one, such as "yes", means nothing by itself.
         if begins_saga and summary.ending is Ending.COMPENSATED:
             self._rolled_back.add(request.turn)
 
@@ -315,6 +379,7 @@ class ChatSession:
             return None
 
     async def _abandon_open_saga(self, reason: str) -> None:
+        """Roll back the saga that waits for a message, if there is one."""
         if self._open_since is not None:
             await uninterrupted(cancel_workflow(self._saga_id(self._open_since), reason))
             self._open_since = None
@@ -323,8 +388,8 @@ class ChatSession:
         return self._start.model_copy(
             update={
                 "context": self._context,
-                "turn_ids": tuple(self._turn_ids),
-                "contents": tuple(self._contents),
+                "turn_ids": tuple(message.turn_id for message in self._accepted),
+                "contents": tuple(message.content for message in self._accepted),
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
                 "turns_with_effects": tuple(self._turns_with_effects),
