@@ -1,7 +1,14 @@
 """Amends a batch from a corrected or extended file: which lines to run, and which may already have effects.
 
 A line never changes its place in the batch, so the ids of its sagas don't change either. Lines that a file leaves out
-keep their places; lines that it adds come last.
+keep their places; lines that it adds come last. A line counts as *placed*, like an order, if its effects may remain::
+
+    id    in the batch    in the new file    what happens
+    a     placed          the same           it is not run again
+    b     placed          another text       the file is refused
+    c     rolled back     another text       it is run with the new text
+    d     rolled back     missing            it is withdrawn
+    e                     new                it is run
 """
 
 import hashlib
@@ -52,14 +59,14 @@ class Amendment:
 
     def withdrawn(self, last: Last) -> tuple[int, ...]:
         """Return the places of the lines that the file omits and that have no effects; these lines will not run."""
-        return tuple(
-            place for place in range(len(self.lines)) if place not in self.present and not _is_placed(place, last)
-        )
+        omitted = [place for place in range(len(self.lines)) if place not in self.present]
+        return tuple(place for place in omitted if not _is_placed(place, last))
 
     def changes(self, last: Last, withdrawn: Iterable[int]) -> bool:
-        """Whether the file changes what the batch has to run."""
-        extended = len(self.lines) > self.known_lines
-        return extended or bool(self._to_correct(last)) or {*self.withdrawn(last)} != {*withdrawn}
+        """Whether the file changes what the batch has to run. ``withdrawn`` has the places withdrawn so far."""
+        adds_lines = len(self.lines) > self.known_lines
+        withdraws_other_lines = set(self.withdrawn(last)) != set(withdrawn)
+        return adds_lines or withdraws_other_lines or bool(self._to_correct(last))
 
     def refused(self, batch: str, last: Last) -> tuple[BadLine, ...]:
         """Return an error for each reworded line whose earlier version may have left effects.
@@ -79,11 +86,14 @@ class Amendment:
             ref: The reference to the stored batch that contains the amended ``lines``.
         """
         last = known.ended.last()
-        rejoined = {place for place in known.withdrawn if place not in last}
-        waiting = {*known.again, *range(known.next, len(self.lines)), *rejoined, *self._to_correct(last)}
+        never_started = range(known.next, len(self.lines))
+        # An earlier file has left these out before they ran. They run if this file has them again.
+        withdrawn_unrun = {place for place in known.withdrawn if place not in last}
+        waiting = {*known.again, *never_started, *withdrawn_unrun, *self._to_correct(last)}
         return settings.model_copy(
             update={
                 "batch": ref,
+                # Withdrawn lines leave gaps, so all lines to run are listed in ``again``.
                 "next": len(self.lines),
                 "again": tuple(sorted(waiting & self.present)),
                 "ended": known.ended,
@@ -94,6 +104,7 @@ class Amendment:
         )
 
     def _to_correct(self, last: Last) -> set[int]:
+        """The places of the corrected lines that can run, because no earlier version of them is in effect."""
         return {place for place in self.corrected if not _is_placed(place, last)}
 
 
@@ -124,10 +135,12 @@ def find_places(before: Sequence[Line], file: Iterable[Line]) -> list[int | None
 
 
 def _is_placed(place: int, last: Last) -> bool:
+    """Whether the last attempt at a line may have left effects."""
     return place in last and last[place].state.placed
 
 
 def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
+    """The error for a line whose text was changed after it had effects."""
     saga = saga_id(batch, line, ended.attempt)
     statuses = {
         Ending.COMMITTED: "was already placed",
@@ -171,17 +184,21 @@ async def find_duplicates(client: Client, file: str, batch_id: str, lines: Seque
         batch_id: The batch to run.
         lines: The file's lines.
     """
-    own_lines = await _lines(client, batch_id, placed=False)
-    new = [line for line, place in zip(lines, find_places(own_lines, lines), strict=True) if place is None]
+    own = await _read_batch(client, batch_id)
+    own_ids = {line.id for line in own.lines} if own else set[str]()
+    new = [line for line in lines if line.id not in own_ids]
     if not new:
         return None
+
     async with aclosing(_batches(client, file)) as batches:
-        async for other in batches:
-            placed = await _lines(client, other, placed=True) if other != batch_id else []
-            places = zip(new, find_places(placed, new), strict=True)
-            same = tuple(line for line, place in places if place is not None and placed[place].text == line.text)
+        async for other_id in batches:
+            other = await _read_batch(client, other_id) if other_id != batch_id else None
+            if other is None:
+                continue
+            placed_texts = {line.id: line.text for line in other.lines_that_may_be_placed()}
+            same = tuple(line for line in new if placed_texts.get(line.id) == line.text)
             if same:
-                return Duplicates(other, same)
+                return Duplicates(other_id, same)
     return None
 
 
@@ -197,23 +214,42 @@ async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
             return
 
 
-async def _lines(client: Client, batch_id: str, *, placed: bool) -> list[Line]:
-    """Return a batch's lines. With ``placed``, return only those that may have left effects or may still run."""
+@dataclass(frozen=True)
+class _StoredBatch:
+    """A batch as Temporal has it.
+
+    Attributes:
+        lines: All lines, by place.
+        withdrawn: The places of the lines that a corrected file left out.
+        final_state: The state that the swarm has returned; None if it is running, or was terminated.
+    """
+
+    lines: list[Line]
+    withdrawn: frozenset[int]
+    final_state: SwarmState | None
+
+    def lines_that_may_be_placed(self) -> list[Line]:
+        if self.final_state is not None:
+            last_attempts = self.final_state.ended.last().values()
+            return [self.lines[attempt.place] for attempt in last_attempts if attempt.state.placed]
+        # Until the swarm has completed, any of its lines may still be placed.
+        return [line for place, line in enumerate(self.lines) if place not in self.withdrawn]
+
+
+async def _read_batch(client: Client, batch_id: str) -> _StoredBatch | None:
+    """Read a batch's lines and progress; None if the batch is unknown, or its lines have expired."""
     known = await read_swarm_with_retries(client, batch_id)
     state = known or await read_start_state(client, batch_id)
     if state is None:
-        return []
+        return None
     lines = await if_found(load_lines(client, state.batch))
     if lines is None:
-        return []
-    if not placed:
-        return lines
-    if not isinstance(known, SwarmState):
-        # The swarm is running, or was terminated: any of its lines may still be placed.
-        withdrawn = {*state.withdrawn}
-        return [line for place, line in enumerate(lines) if place not in withdrawn]
-    return [lines[attempt.place] for attempt in known.ended.last().values() if attempt.state.placed]
+        return None
+    final_state = known if isinstance(known, SwarmState) else None
+    return _StoredBatch(lines, frozenset(state.withdrawn), final_state)
 
 
 def _stem(file: str) -> str:
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", PurePath(file).stem if file != STANDARD_INPUT else "stdin")[:48]
+    """A file's name without its extension, in a form that is valid as the beginning of a batch id."""
+    stem = "stdin" if file == STANDARD_INPUT else PurePath(file).stem
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", stem)[:48]

@@ -1,4 +1,14 @@
-"""Reading a batch file: one request per line or row, all checked before the first one runs."""
+"""Reads a batch file: one request per line or row, all checked before the first one runs.
+
+Every line will have real effects, and such files often come from a spreadsheet or were joined by hand. So the reader
+never guesses. A problem of one line makes a ``BadLine``, and reading continues, so that a person sees all of them::
+
+    id,text
+    a1,Refund order 17      a ``Line``
+    a2,#REF!                a ``BadLine``: the spreadsheet has lost this value
+
+A problem that makes the other lines unclear too, such as a stray quote, raises ``BatchInvalid``.
+"""
 
 import codecs
 import csv
@@ -39,26 +49,31 @@ MAX_FILE_BYTES = 64_000_000
 """The limits of a batch. A line that is too long is refused alone, a file that is too large as a whole."""
 
 MAX_QUOTED = 60
-"""Characters of an invalid value that an error repeats."""
+"""The most characters of an invalid value that an error repeats."""
 
 _MAX_LISTED = 10
-"""Lines with the same id that an error names."""
+"""The most lines with the same id that an error names."""
 
 _LINE_END = re.compile(r"\r\n|\r|\n")
 _RECODE = "save it as UTF-8 text, or pass --encoding"
 _DELIMITERS = ",;\t"
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 _FIRST_ROW = re.compile(r'(?: *[\r\n])*+((?:"[^"]*"|[^"\r\n])*+)')
+"""Skips blank lines, and captures a CSV file's first row. Line ends within quotes don't end it."""
+
 _DECLARED_DELIMITER = re.compile(r'"?sep=([^"\r\n])"?(?=[\r\n])')
+"""Excel's convention of a first line such as ``sep=;``."""
+
 _LOST_VALUE = re.compile(r"#(N/A|REF!|VALUE!|DIV/0!|NAME\?|NUM!|NULL!)|\d([.,]\d+)?E\+\d\d")
 """What a spreadsheet exports for a formula that has failed, and for a long number whose digits it has dropped."""
 
 _MARKS = {
     codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32",  # It begins like the next.
+    codecs.BOM_UTF32_LE: "utf-32",  # This has to be tried before UTF-16, whose mark it begins with.
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+"""The encodings, by the byte order mark with which a file begins."""
 
 
 # Strict parsing of a JSONL line: one flat object, no duplicate fields, and no characters that databases reject.
@@ -77,15 +92,12 @@ def parse_object(line: str) -> Record:
     if line.startswith("\ufeff"):
         raise InvalidJsonLine("there is a byte order mark within the file, as after joining files: remove it")
     try:
-        value = cast(
-            "object",
-            json.loads(
-                line,
-                object_pairs_hook=_unique_fields,
-                parse_constant=_reject_constant,
-                parse_float=_parse_float,
-                parse_int=_parse_int,
-            ),
+        value: object = json.loads(
+            line,
+            object_pairs_hook=_unique_fields,
+            parse_constant=_reject_constant,
+            parse_float=_parse_float,
+            parse_int=_parse_int,
         )
     except json.JSONDecodeError as error:
         where = f"not JSON: {error.msg}, at character {error.colno}"
@@ -152,12 +164,16 @@ class Batch(Frozen):
 
 
 class _LineFields(Frozen):
+    """The fields that every line may have besides its request."""
+
     id: str | None = Field(default=None, pattern=ID_PATTERN)
     model: str | None = None
     max_attempts: int | None = Field(default=None, ge=1, le=100)
 
 
 class _TextLine(_LineFields):
+    """A line that gives its request as free text."""
+
     text: Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=MAX_TEXT)]
 
     def as_text(self) -> str:
@@ -169,6 +185,7 @@ class _RecordLine(_LineFields, BatchRecord):
 
 
 def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
+    """Create the model of a line that has the fields of a pack's record, and those that every line may have."""
     # pydantic types the result as its last base.
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
@@ -189,25 +206,44 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
     raw = source.read(MAX_FILE_BYTES + 1)
     if len(raw) > MAX_FILE_BYTES:
         raise BatchInvalid(f"{name}: larger than {MAX_FILE_BYTES:,} bytes: split it into several batches")
-    if prompt is not None and not _PLACEHOLDER.search(prompt):
-        raise BatchInvalid(f"{name}: the prompt would be the same for all lines: name a field, as in {{order_id}}")
-    if prompt is not None and re.search("[{}]", _PLACEHOLDER.sub("", prompt)):
-        raise BatchInvalid(f"{name}: a brace in the prompt is out of place: write each field as in {{order_id}}")
-    encoding = next((marked for mark, marked in _MARKS.items() if raw.startswith(mark)), encoding)
-    try:
-        # Bytes that can't be decoded become surrogates, so that one broken line does not hide the others.
-        text = raw.decode(encoding, "surrogateescape").removeprefix("\ufeff")
-    except (LookupError, UnicodeError) as error:
-        raise BatchInvalid(f"{name}: it can't be read as {encoding!r}: {error}") from None
-    if (nul := text.find("\0")) >= 0:
-        number = len(_LINE_END.findall(text[:nul])) + 1
-        raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: {_RECODE}")
+    if prompt is not None:
+        _check_prompt(prompt, name)
+    text = _decode(raw, encoding, name)
+
     parser = _Parser(pack, prompt, name)
     if _is_csv(name, text):
         parser.parse_csv(text)
     else:
         parser.parse_jsonl(_LINE_END.split(text))
     return parser.batch()
+
+
+def _check_prompt(prompt: str, name: str) -> None:
+    if not _PLACEHOLDER.search(prompt):
+        raise BatchInvalid(f"{name}: the prompt would be the same for all lines: name a field, as in {{order_id}}")
+    without_placeholders = _PLACEHOLDER.sub("", prompt)
+    if "{" in without_placeholders or "}" in without_placeholders:
+        raise BatchInvalid(f"{name}: a brace in the prompt is out of place: write each field as in {{order_id}}")
+
+
+def _decode(raw: bytes, encoding: str, name: str) -> str:
+    """Decode a file, by its byte order mark if it has one. Raises ``BatchInvalid`` if the file is not text."""
+    for mark, marked_encoding in _MARKS.items():
+        if raw.startswith(mark):
+            encoding = marked_encoding
+            break
+
+    try:
+        # Bytes that can't be decoded become surrogates, so that one broken line does not hide the others.
+        text = raw.decode(encoding, "surrogateescape").removeprefix("\ufeff")
+    except (LookupError, UnicodeError) as error:
+        raise BatchInvalid(f"{name}: it can't be read as {encoding!r}: {error}") from None
+
+    if "\0" in text:
+        before_nul = text.partition("\0")[0]
+        number = len(_LINE_END.findall(before_nul)) + 1
+        raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: {_RECODE}")
+    return text
 
 
 def _is_csv(name: str, text: str) -> bool:
@@ -228,9 +264,10 @@ class _Parser:
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
         self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
         self._lines: list[Line] = []
+        self._bad: list[BadLine] = []
+        # The numbers of the lines that give no id, and how often each text has occurred among them.
         self._without_id: set[int] = set()
         self._occurrences: Counter[str] = Counter()
-        self._bad: list[BadLine] = []
 
     def batch(self) -> Batch:
         if not self._lines and not self._bad:
@@ -241,13 +278,16 @@ class _Parser:
         return Batch(lines=tuple(lines), bad=tuple(sorted(self._bad, key=lambda bad: bad.number)))
 
     def parse_jsonl(self, lines: Sequence[str]) -> None:
-        filled = ((number, line) for number, line in enumerate(lines, start=1) if line.strip())
-        for index, (number, line) in enumerate(each for each in filled if self._is_readable(*each)):
-            if index == 0 and line.strip() in {"[", "{"}:
+        is_first = True
+        for number, line in enumerate(lines, start=1):
+            if not line.strip() or not self._is_readable(number, line):
+                continue
+            if is_first and line.strip() in {"[", "{"}:
                 raise BatchInvalid(
                     f"{self._name}:{number}: the JSON spans several lines: write one object per line "
                     "(jq -c '.[]' converts an array)"
                 )
+            is_first = False
             try:
                 self._parse_line(number, parse_object(line), strict=True)
             except InvalidJsonLine as error:
@@ -255,37 +295,45 @@ class _Parser:
 
     def parse_csv(self, text: str) -> None:
         rows = _rows(text, self._name)
-        if (first := next(rows, None)) is None:
+        first = next(rows, None)
+        if first is None:
             return
-        header = self._header(first[1], f"{self._name}:{first[0]}")
-        used = {"id", *self._in_prompt} if self._prompt else {*header}
+        header_number, header_row = first
+        header = self._header(header_row, f"{self._name}:{header_number}")
+
         for number, row in rows:
             if len(row) < len(header):
                 raise BatchInvalid(
                     f"{self._name}:{number}: the row has {len(row)} of {len(header)} cells, so it may be the rest of "
                     "the one above: add its empty cells, or quote the cell that has a line break"
                 )
-            if not self._is_readable(number, ",".join(row)):
-                continue
-            record = {key: cell for key, cell in zip(header, row, strict=False) if key in used and key and cell}
-            if len(row) > len(header):
-                self._refuse(number, "line", f"it has {len(row)} cells, but the header has {len(header)}")
-            elif any(cell.strip() and not key for key, cell in zip(header, row, strict=True)):
-                self._refuse(number, "line", "it has a value in a column without a name")
-            elif [*map(_field_name, row)] == header:
-                self._refuse(number, "line", "it repeats the header, as after joining files: remove it")
-            elif lost := next((key for key, cell in record.items() if _LOST_VALUE.fullmatch(cell.strip())), None):
-                self._refuse(number, lost, f"the spreadsheet has lost this value, and written {record[lost]}")
-            else:
-                self._parse_line(number, {**record}, strict=False)
+            if self._is_readable(number, ",".join(row)):
+                self._parse_row(number, row, header)
+
+    def _parse_row(self, number: int, row: list[str], header: list[str]) -> None:
+        """Add a CSV row as a line, or as a bad line if it shows a typical accident of spreadsheets."""
+        if problem := _misfit(row, header):
+            self._refuse(number, "line", problem)
+            return
+
+        # With a prompt, the file may have any other columns.
+        used = {"id", *self._in_prompt} if self._prompt else set(header)
+        cells = {column: cell for column, cell in zip(header, row, strict=True) if column and cell and column in used}
+        for column, cell in cells.items():
+            if _LOST_VALUE.fullmatch(cell.strip()):
+                self._refuse(number, column, f"the spreadsheet has lost this value, and written {cell}")
+                return
+        # All cells are text, so numbers have to be converted.
+        self._parse_line(number, {**cells}, strict=False)
 
     def _header(self, row: list[str], place: str) -> list[str]:
         """Validate the header row and return its column names. Empty names are allowed: spreadsheets export them."""
-        header = [*map(_field_name, row)]
+        header = [_field_name(cell) for cell in row]
         for field in self._in_prompt:
             if field not in header:
                 raise BatchInvalid(f"{place}: the header has no column {field!r}: it is {', '.join(header)[:200]!r}")
-        for cell, count in Counter(filter(None, header)).items():
+        named_columns = [cell for cell in header if cell]
+        for cell, count in Counter(named_columns).items():
             if not self._prompt and cell not in self._fields:
                 raise BatchInvalid(
                     f"{place}: unknown field {cell[:80]!r} in the header: use {', '.join(self._fields)}, "
@@ -300,12 +348,14 @@ class _Parser:
         try:
             size = len(line.encode())
         except UnicodeEncodeError as error:
+            # ``_decode`` has kept the undecodable byte as the surrogate U+DC00 plus its value.
             byte = ord(line[error.start]) - 0xDC00
             self._refuse(number, "line", f"byte 0x{byte:02x} at character {error.start + 1} is no text: {_RECODE}")
             return False
         if size > MAX_LINE_BYTES:
             self._refuse(number, "line", f"it has {size:,} bytes, but the limit is {MAX_LINE_BYTES:,}")
-        return size <= MAX_LINE_BYTES
+            return False
+        return True
 
     def _with_prompt(self, number: int, record: Record, prompt: str) -> Record | None:
         """Fill the prompt from a record. If a value is missing or ambiguous, record a bad line and return None."""
@@ -318,13 +368,23 @@ class _Parser:
             if isinstance(value, dict | list | None) or not str(value).strip():
                 self._refuse(number, field, "the prompt needs a single value for this field")
                 return None
+
         text = _PLACEHOLDER.sub(lambda field: str(values[_field_name(field[1])]).strip(), prompt)
-        return {"text": text, **({"id": str(values["id"])} if values.get("id") is not None else {})}
+        if values.get("id") is None:
+            return {"text": text}
+        return {"text": text, "id": str(values["id"])}
 
     def _parse_line(self, number: int, given: Record, *, strict: bool) -> None:
+        """Add a record as a line, or else record what is wrong with it."""
         record = self._with_prompt(number, given, self._prompt) if self._prompt else given
         if record is None or not self._has_valid_text(number, record):
             return
+        fields = self._validate(number, record, strict=strict)
+        if fields is not None:
+            self._add_line(number, fields)
+
+    def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
+        """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
         line_type = _TextLine if "text" in record else self._record_line
         try:
             fields = line_type.model_validate(record, strict=strict)
@@ -332,11 +392,15 @@ class _Parser:
                 self._check_model(fields.model)
         except ValidationError as error:
             for problem in error.errors():
-                self._refuse(number, ".".join(map(str, problem["loc"])), _explain(problem, record, self._fields))
-            return
+                field = ".".join(map(str, problem["loc"]))
+                self._refuse(number, field, _explain(problem, record, self._fields))
+            return None
         except ModelUnavailable as error:
             self._refuse(number, "model", str(error))
-            return
+            return None
+        return fields
+
+    def _add_line(self, number: int, fields: _TextLine | _RecordLine) -> None:
         # Masked before the id is made from it: the digest of a card number is as sensitive as the number.
         text = masked(fields.as_text())
         if fields.id is None:
@@ -358,12 +422,15 @@ class _Parser:
             if why := find_invalid_character(field):
                 self._refuse(number, "line", f"in a field's name, {why}")
                 return False
-            if isinstance(value, str) and (why := find_invalid_character(value)):
+            if not isinstance(value, str):
+                continue
+            if why := find_invalid_character(value):
                 self._refuse(number, field, why)
                 return False
         return True
 
     def _refuse(self, number: int, field: str, reason: str) -> None:
+        """Record a bad line. The reason may quote the file, so it is masked, and cut to one short line."""
         if len(self._bad) == MAX_LINES:
             # A file of short, invalid lines would need a thousand times its size in memory.
             first = self._bad[0]
@@ -378,27 +445,52 @@ class _Parser:
         by_id: dict[str, list[Line]] = {}
         for line in self._lines:
             by_id.setdefault(line.id, []).append(line)
+
         distinct: list[Line] = []
-        for same in by_id.values():
-            numbers = {line.number for line in same}
-            without_id = bool(numbers & self._without_id)
-            if len(same) == 1 or (len({line.content for line in same}) == 1 and not without_id):
-                distinct.append(same[0])
-                continue
-            problem = "one of them gives no id" if without_id else "their contents differ"
-            for line in same:
-                others = ", ".join(str(other.number) for other in same[:_MAX_LISTED] if other is not line)
-                more = " and more" if len(same) > _MAX_LISTED else ""
-                self._refuse(line.number, "id", f"line {others}{more} has the same id, {line.id!r}, but {problem}")
+        for same_id in by_id.values():
+            if problem := self._why_ambiguous(same_id):
+                self._refuse_all(same_id, problem)
+            else:
+                distinct.append(same_id[0])
         return distinct
+
+    def _why_ambiguous(self, same_id: list[Line]) -> str:
+        """Return why lines with one id can't be taken for copies of one request; empty if they can."""
+        if len(same_id) == 1:
+            return ""
+        # Such a line's id was made from its text, and another line happens to give that id.
+        if any(line.number in self._without_id for line in same_id):
+            return "one of them gives no id"
+        if len({line.content for line in same_id}) > 1:
+            return "their contents differ"
+        return ""
+
+    def _refuse_all(self, same_id: list[Line], problem: str) -> None:
+        more = " and more" if len(same_id) > _MAX_LISTED else ""
+        for line in same_id:
+            others = ", ".join(str(other.number) for other in same_id[:_MAX_LISTED] if other is not line)
+            self._refuse(line.number, "id", f"line {others}{more} has the same id, {line.id!r}, but {problem}")
+
+
+def _misfit(row: list[str], header: list[str]) -> str:
+    """Return why a CSV row does not fit its header; empty if it fits."""
+    if len(row) > len(header):
+        return f"it has {len(row)} cells, but the header has {len(header)}"
+    if any(cell.strip() and not column for column, cell in zip(header, row, strict=True)):
+        return "it has a value in a column without a name"
+    if [_field_name(cell) for cell in row] == header:
+        return "it repeats the header, as after joining files: remove it"
+    return ""
 
 
 def _id_of(text: str, occurrence: int) -> str:
+    """Make an id for a line that gives none. It stays the same if other lines are added to the file or removed."""
     text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
 def _field_name(text: str) -> str:
+    """Normalize a name, so that a header and a prompt match whatever their case and spacing."""
     return " ".join(text.split()).lower()
 
 
@@ -409,12 +501,22 @@ def _rows(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
         BatchInvalid: A quote is out of place. Nobody can tell then which of the later lines are requests.
     """
     declared = _DECLARED_DELIMITER.match(text)
-    delimiter = declared[1] if declared else _delimiter_of(text, name)
-    lines, read = _LINE_END.split(text[declared.end() :] if declared else text), 0
+    if declared:
+        delimiter = declared[1]
+        text = text[declared.end() :]
+    else:
+        delimiter = _delimiter_of(text, name)
+
+    lines = _LINE_END.split(text)
     reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, strict=True)
+    lines_read = 0
     try:
         for row in reader:
-            number, source, read = read + 1, "".join(lines[read : reader.line_num]), reader.line_num
+            # A row with a line break in a quoted cell spans several lines.
+            number = lines_read + 1
+            source = "".join(lines[lines_read : reader.line_num])
+            lines_read = reader.line_num
+            # Python's reader accepts a lone quote in an unquoted cell.
             if source.count('"') % 2:
                 raise BatchInvalid(
                     f"{name}:{number}: a quote is within a cell: put the whole cell in quotes, and write each quote "
@@ -423,31 +525,36 @@ def _rows(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
             if any(cell.strip() for cell in row):
                 yield number, row
     except csv.Error as error:
-        raise BatchInvalid(f"{name}:{read + 1}: not CSV ({error}): check the quotes of this row") from None
+        raise BatchInvalid(f"{name}:{lines_read + 1}: not CSV ({error}): check the quotes of this row") from None
 
 
 def _delimiter_of(text: str, name: str) -> str:
     """The one character that divides the header; a comma if it has a single column."""
     header = _FIRST_ROW.match(text)
+    # Splitting at the quotes gives the parts outside and inside of them in turn.
     unquoted = "".join(header[1].split('"')[::2]) if header else ""
-    first, *others = [delimiter for delimiter in _DELIMITERS if delimiter in unquoted] or [","]
-    if others:
-        raise BatchInvalid(f"{name}: the header has both {first!r} and {others[0]!r}: rename or quote that column")
-    return first
+    found = [delimiter for delimiter in _DELIMITERS if delimiter in unquoted]
+    if len(found) > 1:
+        raise BatchInvalid(f"{name}: the header has both {found[0]!r} and {found[1]!r}: rename or quote that column")
+    return found[0] if found else ","
 
 
 def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
+    """Reword one of pydantic's errors for the person who wrote the file."""
     if error["type"] == "extra_forbidden":
         return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
         return "missing: give this field, or the whole request as text"
-    value = f", not {json.dumps(error['input'])}"
+
+    quoted_value = f", not {json.dumps(error['input'])}"
     if error["type"] == "string_pattern_mismatch" and error.get("ctx", {}).get("pattern") == ID_PATTERN:
-        return f"use 1 to 64 letters, digits, dots, underscores or dashes{value}"
-    return error["msg"].rstrip(".") + (value if len(value) <= MAX_QUOTED else "")
+        return f"use 1 to 64 letters, digits, dots, underscores or dashes{quoted_value}"
+    message = error["msg"].rstrip(".")
+    return message + quoted_value if len(quoted_value) <= MAX_QUOTED else message
 
 
 def _check_model(name: str, models: Models) -> None:
+    """Check the model that a line names. A batch may come from anyone, so it must not make a worker read files."""
     if uses_file(name):
         raise ModelUnavailable(f"{name.partition(':')[0]} models use files: name them with --model, not in a batch")
     check_model_name(name, models)

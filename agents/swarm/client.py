@@ -1,9 +1,19 @@
-"""The client's side of a swarm: start, resume, watch, pause and cancel it."""
+"""The client's side of a swarm: start, resume, watch, pause and cancel it.
+
+People run the same file again after a crash, or after correcting some lines, and no line may take effect twice. So what
+``start`` does depends on what Temporal knows of the batch, which this module calls ``known``:
+
+- Nothing: the batch is new.
+- A ``SwarmStatus``: its swarm is running or paused, and is left to continue.
+- A ``SwarmState``: its swarm has ended, and a new one continues from that state. If the swarm was terminated, this is
+  the state with which its last run began, so more lines may have run than it shows.
+"""
 
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import suppress
+from itertools import count
 
 from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.common import Priority
@@ -13,6 +23,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.swarm.amendments import Amendment, amend
 from countermand.agents.swarm.batch_file import MAX_LINES, BadLine
 from countermand.agents.swarm.lines import (
+    BatchRef,
     Line,
     LineEnd,
     end_if_closed,
@@ -85,9 +96,10 @@ async def batch_of_request(
     Raises:
         IdempotencyError: The key was used for other lines.
     """
-    batch_id = f"batch-{digest([application, principal.tenant, principal.user, check_key(key)])[-32:]}"
+    request = digest([application, principal.tenant, principal.user, check_key(key)])
+    batch_id = f"batch-{request[-32:]}"
     began = await read_start_state(client, batch_id)
-    if began is not None and began.batch != split_into_pages(batch_id, lines)[0]:
+    if began is not None and began.batch != split_into_pages(batch_id, lines).ref:
         raise IdempotencyError(key)
     return batch_id
 
@@ -113,41 +125,61 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
             f"batch {batch_id!r} was running in a backup that was restored, so any of its lines may have run: find "
             "them with 'countermand saga reconcile', and run the others as another --batch"
         )
+
     while True:
         run = await newest_run(client, batch_id)
         known = await read_swarm_with_retries(client, batch_id) or await read_start_state(client, batch_id)
-        if known is None:
-            ref, pages = split_into_pages(batch_id, lines)
-            state = settings.model_copy(update={"batch": ref})
-        elif isinstance(known, SwarmStatus):
+
+        if isinstance(known, SwarmStatus):
             amendment = await _amendment(client, known, lines)
             if await _end_to_amend(client, known, amendment):
+                # The swarm has ended now, so the next round amends its final state.
                 continue
             await _continue_running(client, known, amendment, task_queue=task_queue)
             return True
+
+        if known is None:
+            ref, pages = split_into_pages(batch_id, lines)
+            state = settings.model_copy(update={"batch": ref})
         else:
             amendment = await _amendment(client, known, lines)
             ref, pages = split_into_pages(batch_id, amendment.lines)
-            known = await up_to_date(client, await _with_unrecorded_ends(client, known, amendment))
-            last = known.ended.last()
-            if refused := amendment.refused(batch_id, last):
-                raise AlreadyPlaced(refused)
-            if amendment.changes(last, known.withdrawn):
-                state = amendment.state(known, settings, ref)
-            elif not known.waiting:
+            state = await _state_to_continue(client, known, amendment, settings, ref)
+            if state is None:
                 return False
-            else:
-                state = known.resumed(retry=False)
+
         await store_pages(client, pages, task_queue=task_queue)
         # If another client has resumed the batch meanwhile, what was read is out of date.
-        if run == await newest_run(client, batch_id) and await _start(client, state, task_queue=task_queue):
+        is_unchanged = run == await newest_run(client, batch_id)
+        if is_unchanged and await _start(client, state, task_queue=task_queue):
             return True
+
+
+async def _state_to_continue(
+    client: Client, known: SwarmState, amendment: Amendment, settings: SwarmState, ref: BatchRef
+) -> SwarmState | None:
+    """Return the state with which a new swarm continues one that has ended; None if no line is left to run.
+
+    Raises:
+        AlreadyPlaced: See ``start``.
+    """
+    known = await _with_unrecorded_ends(client, known, amendment)
+    known = await up_to_date(client, known)
+    last = known.ended.last()
+    if refused := amendment.refused(ref.id, last):
+        raise AlreadyPlaced(refused)
+
+    if amendment.changes(last, known.withdrawn):
+        return amendment.state(known, settings, ref)
+    if not known.waiting:
+        return None
+    return known.resumed(retry=False)
 
 
 async def _continue_running(client: Client, known: SwarmStatus, amendment: Amendment, *, task_queue: str) -> None:
     """Let a swarm whose batch is run again continue, unless an operator has paused it."""
     # The swarm may have been paused for longer than the namespace keeps pages.
-    await store_pages(client, split_into_pages(known.batch.id, amendment.lines)[1], task_queue=task_queue)
+    await store_pages(client, split_into_pages(known.batch.id, amendment.lines).pages, task_queue=task_queue)
     if known.stopped:
         await if_found(handle_of(client, known.batch.id).signal(Swarm.resume, "it was run again"))
 
@@ -170,15 +202,25 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
         raise NoSuchSwarm(batch_id)
     if isinstance(known, SwarmStatus):
         if retry:
-            failed = sum(lines for state, lines in known.states.items() if not state.placed)
-            _check_attempts(batch_id, known.attempts + failed + await _report_late_rollbacks(client, known))
-        await handle_of(client, batch_id).signal(Swarm.retry if retry else Swarm.resume, "by an operator")
+            await _retry_running(client, known)
+        else:
+            await handle_of(client, batch_id).signal(Swarm.resume, "by an operator")
         return True
-    state = (await up_to_date(client, known)).resumed(retry=retry)
+
+    known = await up_to_date(client, known)
+    state = known.resumed(retry=retry)
     if not state.waiting:
         return False
     await _start(client, state, task_queue=task_queue)
     return True
+
+
+async def _retry_running(client: Client, known: SwarmStatus) -> None:
+    """Make a running swarm try its failed lines again, also those whose rollback has finished only lately."""
+    failed = sum(lines for state, lines in known.states.items() if not state.placed)
+    rolled_back_late = await _report_late_rollbacks(client, known)
+    _check_attempts(known.batch.id, known.attempts + failed + rolled_back_late)
+    await handle_of(client, known.batch.id).signal(Swarm.retry, "by an operator")
 
 
 async def pause(client: Client, batch_id: str) -> None:
@@ -208,7 +250,9 @@ async def status(client: Client, batch_id: str) -> SwarmStatus:
     known = await read_swarm(client, batch_id)
     if known is None:
         raise NoSuchSwarm(batch_id)
-    return status_of(await up_to_date(client, known)) if isinstance(known, SwarmState) else known
+    if isinstance(known, SwarmStatus):
+        return known
+    return status_of(await up_to_date(client, known))
 
 
 async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStatus, tuple[EndedAttempt, ...]]]:
@@ -217,43 +261,58 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
     Raises:
         NoSuchSwarm: There is none, or it was terminated.
     """
-    handle = handle_of(client, batch_id)
     seen = 0
     while True:
         try:
-            known = await read_swarm(client, batch_id)
-            if isinstance(known, SwarmStatus):
-                ended = await handle.query(Swarm.ended, seen, rpc_timeout=QUERY_TIMEOUT)
-            else:
-                # Attempts that were yielded before must agree with the last status.
-                known = await up_to_date(client, known) if known and not seen else known
-                ended = known.ended.part(seen) if known else ()
+            known, ended = await _read_progress(client, batch_id, seen)
         except (SwarmUnresponsive, RPCError, WorkflowQueryFailedError):
             # No worker is available, or the swarm is continuing as new.
             await asyncio.sleep(POLL_INTERVAL.total_seconds())
             continue
-        if known is None:
-            raise NoSuchSwarm(batch_id)
         seen += len(ended)
-        now = status_of(known) if isinstance(known, SwarmState) else known
-        yield now, ended
-        if isinstance(known, SwarmState) or (now.stopped and not now.running and seen >= now.attempts):
+
+        if isinstance(known, SwarmState):
+            yield status_of(known), ended
             return
+        yield known, ended
+        has_come_to_rest = known.stopped and not known.running
+        if has_come_to_rest and seen >= known.attempts:
+            return
+
         # Each query is a task for the swarm's busy worker, so ask once a second, and as soon as the swarm has ended.
         with suppress(TimeoutError, WorkflowFailureError, RPCError):
-            await asyncio.wait_for(handle.result(), 1)
+            await asyncio.wait_for(handle_of(client, batch_id).result(), 1)
+
+
+async def _read_progress(
+    client: Client, batch_id: str, seen: int
+) -> tuple[SwarmStatus | SwarmState, tuple[EndedAttempt, ...]]:
+    """Read a swarm, and the attempts that have ended after the first ``seen``."""
+    known = await read_swarm(client, batch_id)
+    if known is None:
+        raise NoSuchSwarm(batch_id)
+    if isinstance(known, SwarmStatus):
+        return known, await handle_of(client, batch_id).query(Swarm.ended, seen, rpc_timeout=QUERY_TIMEOUT)
+    if not seen:
+        # Late rollbacks are added only if no attempt was yielded yet: the last status must agree with those attempts.
+        known = await up_to_date(client, known)
+    return known, known.ended.part(seen)
 
 
 async def _report_late_rollbacks(client: Client, known: SwarmStatus) -> int:
     """Signal a running swarm which lines finished rolling back after they ended, and return how many did."""
-    rollbacks, handle = await find_late_rollbacks(client, known), handle_of(client, known.batch.id)
+    rollbacks = await find_late_rollbacks(client, known)
+    handle = handle_of(client, known.batch.id)
+    # They are sent in parts, because a signal's payload is limited.
     for first in range(0, len(rollbacks), ENDED_PER_QUERY):
         await handle.signal(Swarm.rolled_back, rollbacks[first : first + ENDED_PER_QUERY])
     return len(rollbacks)
 
 
 async def _amendment(client: Client, known: SwarmStatus | SwarmState, lines: Sequence[Line]) -> Amendment:
-    ref, _ = split_into_pages(known.batch.id, lines)
+    """Compare a known batch with a file's lines. Raises ``SwarmConflict`` if they can't be combined."""
+    ref = split_into_pages(known.batch.id, lines).ref
+    # Equal references mean equal lines. So the original file still works after the stored pages have expired.
     before = lines if ref == known.batch else await if_found(load_lines(client, known.batch))
     if before is None:
         raise SwarmConflict(
@@ -276,11 +335,13 @@ async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment
         AlreadyPlaced: See ``start``.
     """
     await _report_late_rollbacks(client, known)
-    last = (await read_ended_attempts(client, known)).last()
+    attempts = await read_ended_attempts(client, known)
+    last = attempts.last()
     if refused := amendment.refused(known.batch.id, last):
         raise AlreadyPlaced(refused)
     if not amendment.changes(last, known.withdrawn):
         return False
+
     if known.running or not known.paused:
         name = known.batch.id
         raise SwarmConflict(
@@ -302,15 +363,20 @@ async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Am
     """
     ended = EndedAttempts()
     ended.extend(known.ended)
-    attempts = Counter(ended.last_numbers())
-    taken, returned = Counter(known.taken), Counter(known.returned)
+    last_numbers = ended.last_numbers()
+    taken = Counter(known.taken)
+    returned = Counter(known.returned)
     for place in sorted({*amendment.withdrawn(ended.last()), *amendment.corrected}):
         line = amendment.lines[place]
-        while end := await _end_of(client, line, saga_id(known.batch.id, line, attempts[place] + 1)):
-            attempts[place] += 1
-            ended.extend([EndedAttempt(place, attempts[place], end.state)])
+        # Attempts are numbered without gaps, so the first id without a saga ends the search.
+        for number in count(last_numbers.get(place, 0) + 1):
+            end = await _end_of(client, line, saga_id(known.batch.id, line, number))
+            if end is None:
+                break
+            ended.extend([EndedAttempt(place, number, end.state)])
             taken.update(end.taken)
             returned.update(end.returned)
+
     ended_places = {attempt.place for attempt in ended.part(len(known.ended))}
     if not ended_places:
         return known
@@ -328,7 +394,7 @@ async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Am
 
 
 async def _end_of(client: Client, line: Line, saga: str) -> LineEnd | None:
-    """How a line's saga ended; None if there is no such saga."""
+    """Return how a line's saga ended; None if there is no such saga. Raises ``SwarmConflict`` while it runs."""
     try:
         end = await end_if_closed(client, saga)
     except RPCError as error:
@@ -341,6 +407,7 @@ async def _end_of(client: Client, line: Line, saga: str) -> LineEnd | None:
 
 
 def _check_attempts(batch_id: str, attempts: int) -> None:
+    """Refuse a run after which the swarm's state could be too large for a payload."""
     if attempts > MAX_ATTEMPTS:
         raise SwarmConflict(
             f"batch {batch_id!r} would have {attempts:,} attempts at its lines, but the limit is {MAX_ATTEMPTS:,}: "
@@ -368,6 +435,7 @@ async def _start(client: Client, state: SwarmState, *, task_queue: str) -> bool:
 
 
 async def _while_running(batch_id: str, request: Awaitable[None]) -> None:
+    """Await a request to a swarm's workflow. Raises ``NoSuchSwarm`` if that workflow is not running."""
     try:
         await request
     except RPCError as error:

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from typing import NamedTuple
 
 from langchain_core.messages import ToolMessage
 from pydantic import Field
@@ -20,8 +21,9 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.requests import StoredData, bounded_gather, if_found, read_start_input
 from countermand.saga.model.masking import Masked
+from countermand.saga.model.options import MoneyMove
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, Frozen, Outcome
@@ -120,15 +122,22 @@ async def fetch_page(page: PageRef) -> Page:
 # Storing a batch's lines in Temporal, and loading them.
 
 
-def split_into_pages(batch_id: str, lines: Iterable[Line]) -> tuple[BatchRef, list[Page]]:
-    """The reference to a batch, and its pages; ``store_pages`` stores them."""
+class PagedBatch(NamedTuple):
+    """A batch's pages, and the reference by which a swarm finds them once they are stored."""
+
+    ref: BatchRef
+    pages: list[Page]
+
+
+def split_into_pages(batch_id: str, lines: Iterable[Line]) -> PagedBatch:
+    """Divide a batch's lines into pages. This stores nothing; ``store_pages`` does."""
     pages = list(_pages(batch_id, lines))
     refs: list[PageRef] = []
     first = 0
     for page in pages:
         refs.append(PageRef(workflow_id=page.workflow_id, first=first))
         first += len(page.lines)
-    return BatchRef(id=batch_id, lines=first, pages=tuple(refs)), pages
+    return PagedBatch(BatchRef(id=batch_id, lines=first, pages=tuple(refs)), pages)
 
 
 async def store_pages(client: Client, pages: Iterable[Page], *, task_queue: str) -> None:
@@ -165,9 +174,11 @@ def _pages(batch_id: str, lines: Iterable[Line]) -> Iterator[Page]:
     size = 0
     for line in lines:
         line_size = len(line.model_dump_json().encode())
-        if page and (len(page) == PAGE_LINES or size + line_size > PAGE_BYTES):
+        is_full = len(page) == PAGE_LINES or size + line_size > PAGE_BYTES
+        if page and is_full:
             yield Page(batch=batch_id, lines=tuple(page))
-            page, size = [], 0
+            page = []
+            size = 0
         page.append(line)
         size += line_size
     if page:
@@ -197,58 +208,102 @@ def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
     """How a line ended, from its saga's result."""
     taken, returned = money_moved(result, tools)
     cause = result.saga.cause
-    reason = _NUMBERED.sub("…", as_one_line(without_detail(cause.message))) if cause else ""
+    reason = ""
+    if cause:
+        # Without their ids and times, the messages of lines that fail for one reason are equal; see ``Streak``.
+        reason = _NUMBERED.sub("…", as_one_line(without_detail(cause.message)))
     return LineEnd(state=result.ending, reason=reason, taken=taken, returned=returned)
 
 
-def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
+class MoneyMoved(NamedTuple):
+    """What a saga has taken from its customer, and how much it has returned by refunds and undos."""
+
+    taken: Amounts
+    returned: Amounts
+
+
+def money_moved(result: TurnResult, tools: Toolset) -> MoneyMoved:
     """Return the money that a saga took and the money that it returned, by its tools' ``money`` declarations.
 
-    A capture without a known result took the held amount if its undo had something to refund. If the refund of a
-    capture failed, the undo of its hold may still have returned the money.
+    A *hold* only reserves money, a *capture* takes it, and a *refund* returns it.
     """
-    moves = {
-        step.tool: tool.monitoring.money
-        for step in result.saga.steps
-        if (tool := tools.find(step.tool)) and tool.monitoring.money
-    }
-    amounts = {name: deque(_amounts(result, tools.named(name))) for name in moves}
-    held = next((amounts[name][-1] for name in reversed(moves) if moves[name] == "hold" and amounts[name]), None)
-    hold_undone = any(
-        moves.get(step.tool) == "hold" and step.compensation is Compensation.DONE for step in result.saga.steps
-    )
-    taken, returned = Counter[str](), Counter[str]()
+    payments = _Payments(result, tools)
     for step in result.saga.steps:
-        move = moves.get(step.tool)
-        undone = step.compensation is Compensation.DONE
-        done = step.outcome is Outcome.DONE
-        if move is None or move == "hold" or step.repeated:
-            continue
-        amount = amounts[step.tool].popleft() if done and amounts[step.tool] else None
-        if move == "refund":
-            if amount is not None and not undone:
-                returned[amount.currency] += amount.amount
-            continue
-        amount = amount or held
-        if amount is None or not (done or undone):
-            continue
-        taken[amount.currency] += amount.amount
-        if undone or (step.compensation is Compensation.FAILED and hold_undone):
-            returned[amount.currency] += amount.amount
-    return dict(taken), dict(returned)
+        # A repeated step has only got the result of an earlier call.
+        if not step.repeated:
+            payments.add(step)
+    return MoneyMoved(dict(payments.taken), dict(payments.returned))
+
+
+class _Payments:
+    """Adds up the money of a saga's steps. A report has no amounts, so they come from the turn's tool messages."""
+
+    def __init__(self, result: TurnResult, tools: Toolset) -> None:
+        self.taken = Counter[str]()
+        self.returned = Counter[str]()
+
+        # By the name of each tool that moves money: its kind of move, and the amounts that no step has claimed yet.
+        self._moves: dict[str, MoneyMove] = {}
+        for step in result.saga.steps:
+            tool = tools.find(step.tool)
+            if tool and tool.monitoring.money:
+                self._moves[step.tool] = tool.monitoring.money
+        self._amounts = {name: deque(_amounts(result, tools.named(name))) for name in self._moves}
+
+        holding_tools = [name for name, move in self._moves.items() if move == "hold"]
+        held = [amount for name in holding_tools for amount in self._amounts[name]]
+        self._last_held = held[-1] if held else None
+        self._is_hold_undone = any(
+            step.tool in holding_tools and step.compensation is Compensation.DONE for step in result.saga.steps
+        )
+
+    def add(self, step: StepReport) -> None:
+        """Count the saga's next step."""
+        move = self._moves.get(step.tool)
+        if move == "capture":
+            self._add_capture(step)
+        elif move == "refund":
+            self._add_refund(step)
+
+    def _add_capture(self, step: StepReport) -> None:
+        is_undone = step.compensation is Compensation.DONE
+        # A capture without a known result took the held amount, if its undo had something to refund.
+        has_taken = step.outcome is Outcome.DONE or is_undone
+        amount = self._claim_amount(step) or self._last_held
+        if amount is None or not has_taken:
+            return
+        self.taken[amount.currency] += amount.amount
+
+        # If the capture's own undo has failed, the undo of its hold may still have returned the money.
+        is_returned_by_hold = step.compensation is Compensation.FAILED and self._is_hold_undone
+        if is_undone or is_returned_by_hold:
+            self.returned[amount.currency] += amount.amount
+
+    def _add_refund(self, step: StepReport) -> None:
+        amount = self._claim_amount(step)
+        if amount is not None and step.compensation is not Compensation.DONE:
+            self.returned[amount.currency] += amount.amount
+
+    def _claim_amount(self, step: StepReport) -> Money | None:
+        """Take the next amount of a step's tool. Only the steps that are done have a result, in the same order."""
+        amounts = self._amounts[step.tool]
+        if step.outcome is Outcome.DONE and amounts:
+            return amounts.popleft()
+        return None
 
 
 def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
     if tool.outbox:
+        # Such a call runs only at the commit, so its message does not have its result.
         return []
     (field,) = tool.money_fields
-    results = [message for message in result.messages if isinstance(message, ToolMessage) and message.name == tool.name]
     amounts: list[Money] = []
-    for message in results:
-        # An application's graph may have rewritten the message.
-        with suppress(ValueError, LookupError, TypeError):
-            amounts += [Money.model_validate(json.loads(message.text)[field])] if message.status == "success" else []
+    for message in result.messages:
+        if isinstance(message, ToolMessage) and message.name == tool.name and message.status == "success":
+            # An application's graph may have rewritten the message.
+            with suppress(ValueError, LookupError, TypeError):
+                amounts.append(Money.model_validate(json.loads(message.text)[field]))
     return amounts
 
 
@@ -259,7 +314,8 @@ async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
         RPCError: The saga does not exist, or Temporal does not respond.
     """
     handle = client.get_workflow_handle_for(GraphTurn.run, saga_id)
-    if (await handle.describe()).close_time is None:
+    description = await handle.describe()
+    if description.close_time is None:
         return None
     try:
         return end_of(await handle.result(), tools_of(client))

@@ -1,16 +1,21 @@
-"""Reads a swarm: its progress, and the report of all its lines."""
+"""Reads a swarm: its progress, and the report of all its lines.
+
+A swarm keeps only how each attempt has ended, so a report reads the answers and causes from the lines' sagas. Those can
+also be ahead of the swarm. Say a line ends as ``compensating``, because a provider is down, and its refund succeeds an
+hour later. The swarm never hears of that. This module finds such *late rollbacks*, so that the line can be tried again.
+"""
 
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowFailureError, WorkflowHandle
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.swarm.lines import Amounts, Line, end_if_closed, load_lines, money_moved, saga_id
+from countermand.agents.swarm.lines import Amounts, Line, MoneyMoved, end_if_closed, load_lines, money_moved, saga_id
 from countermand.agents.swarm.state import EndedAttempt, EndedAttempts, LateRollback, SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending, ending_of
@@ -38,7 +43,7 @@ MAX_SILENCE = timedelta(seconds=30)
 
 QUERY_TIMEOUT = timedelta(seconds=10)
 
-_UNSETTLED = {Ending.COMPENSATING, Ending.NEEDS_ATTENTION}
+_UNFINISHED_ROLLBACK = {Ending.COMPENSATING, Ending.NEEDS_ATTENTION}
 
 
 # The report of a batch, line by line and in total, read from the results of its sagas.
@@ -115,6 +120,37 @@ class SwarmReport(Frozen):
     ended: datetime | None
 
 
+class _LineSaga(NamedTuple):
+    """The saga of one attempt at a line.
+
+    Attributes:
+        report: The saga's current report, which may be newer than that in ``result``.
+        result: What the saga's workflow has returned; None if it was terminated.
+    """
+
+    report: SagaReport
+    result: TurnResult | None
+
+    @property
+    def ending(self) -> Ending:
+        return ending_of(self.report.state, no_effect=self.result is not None and self.result.no_effect)
+
+    @property
+    def answer(self) -> str:
+        return self.result.text if self.result else ""
+
+    def money(self, tools: Toolset) -> MoneyMoved:
+        """What the saga took and returned, including the refunds of a rollback that finished after its line."""
+        if self.result is None:
+            return MoneyMoved(taken={}, returned={})
+        moved = money_moved(self.result, tools)
+        is_compensated = self.report.state is SagaState.COMPENSATED
+        was_compensated = self.result.saga.state is SagaState.COMPENSATED
+        if is_compensated and not was_compensated:
+            return MoneyMoved(taken=moved.taken, returned=moved.taken)
+        return moved
+
+
 async def read_report(client: Client, batch_id: str) -> SwarmReport:
     """The report of a batch, whether or not it has ended.
 
@@ -126,16 +162,17 @@ async def read_report(client: Client, batch_id: str) -> SwarmReport:
         raise NoSuchSwarm(batch_id)
     lines = await load_lines(client, known.batch)
     withdrawn = {*known.withdrawn}
-    executions = {
-        execution.id: execution
-        async for execution in client.list_workflows(f"WorkflowId STARTS_WITH {quoted(f'{batch_id}/')}")
-    }
-    attempts: dict[int, list[EndedAttempt]] = {}
+    sagas_of_batch = "WorkflowId STARTS_WITH " + quoted(f"{batch_id}/")
+    executions = {execution.id: execution async for execution in client.list_workflows(sagas_of_batch)}
+
+    attempts_by_place: dict[int, list[EndedAttempt]] = {}
     for attempt in await read_ended_attempts(client, known):
         if attempt.place not in withdrawn:
-            attempts.setdefault(attempt.place, []).append(attempt)
+            attempts_by_place.setdefault(attempt.place, []).append(attempt)
+
     report_lines = await bounded_gather(
-        lambda item: _report_line(client, batch_id, lines[item[0]], item[1], executions), attempts.items()
+        lambda place: _report_line(client, batch_id, lines[place], attempts_by_place[place], executions),
+        attempts_by_place,
     )
     return summarize(
         batch_id,
@@ -149,13 +186,15 @@ def summarize(
     batch_id: str, lines: list[ReportLine], executions: list[WorkflowExecution], *, total: int
 ) -> SwarmReport:
     """Add the totals to a batch's lines."""
+    sums_by_state: dict[Ending, Sums] = {}
+    for state in {line.state for line in lines}:
+        sums_by_state[state] = _sums([line for line in lines if line.state is state])
+
     return SwarmReport(
         batch=batch_id,
         lines=tuple(lines),
         waiting=total - len(lines),
-        states={
-            state: _sums([line for line in lines if line.state is state]) for state in {line.state for line in lines}
-        },
+        states=sums_by_state,
         total=_sums(lines),
         failures=_failures((line.tool, line.cause) for line in lines if line.cause),
         began=min((execution.start_time for execution in executions), default=None),
@@ -168,18 +207,20 @@ async def read_failures(client: Client, batch_id: str) -> tuple[Failures, ...]:
     known = await read_swarm_with_retries(client, batch_id)
     if known is None:
         return ()
-    last, withdrawn = {ended.place: ended for ended in await read_ended_attempts(client, known)}, {*known.withdrawn}
-    failed = [
-        last[place]
-        for place in sorted(last.keys() - withdrawn)
-        if last[place].state not in {Ending.COMMITTED, Ending.NO_EFFECT}
-    ]
-    lines = await load_lines(client, known.batch) if failed else ()
+
+    attempts = await read_ended_attempts(client, known)
+    last = attempts.last()
+    places = sorted(last.keys() - set(known.withdrawn))
+    failed = [last[place] for place in places if last[place].state not in {Ending.COMMITTED, Ending.NO_EFFECT}]
+    if not failed:
+        return ()
+
+    lines = await load_lines(client, known.batch)
     sagas = await bounded_gather(
-        lambda ended: if_found(_read_saga(client, saga_id(batch_id, lines[ended.place], ended.attempt), ended.state)),
-        failed,
+        lambda ended: if_found(_read_attempt(client, batch_id, lines[ended.place], ended)), failed
     )
-    return _failures((_failed_tool(report), report.cause) for report, _ in filter(None, sagas) if report.cause)
+    reports = [saga.report for saga in sagas if saga is not None]
+    return _failures((_failed_tool(report), report.cause) for report in reports if report.cause)
 
 
 def _failures(failed: Iterable[tuple[str, Cause]]) -> tuple[Failures, ...]:
@@ -196,10 +237,8 @@ def _failures(failed: Iterable[tuple[str, Cause]]) -> tuple[Failures, ...]:
 
 async def read_line(client: Client, batch_id: str, line: Line, ended: EndedAttempt) -> LineReport:
     """The result of one attempt at a line, with the agent's last message."""
-    report, result = await _read_saga(client, saga_id(batch_id, line, ended.attempt), ended.state)
-    return LineReport(
-        number=line.number, id=line.id, text=result.text if result else "", ending=_ending(report, result), saga=report
-    )
+    saga = await _read_attempt(client, batch_id, line, ended)
+    return LineReport(number=line.number, id=line.id, text=saga.answer, ending=saga.ending, saga=saga.report)
 
 
 def _sums(lines: list[ReportLine]) -> Sums:
@@ -220,35 +259,33 @@ def _total(amounts: Iterable[Amounts]) -> Amounts:
 async def _report_line(
     client: Client, batch_id: str, line: Line, attempts: list[EndedAttempt], executions: dict[str, WorkflowExecution]
 ) -> ReportLine:
-    sagas = [saga_id(batch_id, line, attempt.attempt) for attempt in attempts]
-    results = [await _read_saga(client, saga, attempt.state) for saga, attempt in zip(sagas, attempts, strict=True)]
-    money = [_money(report, result, tools_of(client)) for report, result in results if result]
-    report, result = results[-1]
-    execution = executions.get(sagas[-1])
+    """Report a line by its last attempt, with the money of all its attempts."""
+    sagas = [await _read_attempt(client, batch_id, line, attempt) for attempt in attempts]
+    money = [saga.money(tools_of(client)) for saga in sagas]
+    last = sagas[-1]
+    last_id = saga_id(batch_id, line, attempts[-1].attempt)
     return ReportLine(
         number=line.number,
         id=line.id,
-        saga=sagas[-1],
+        saga=last_id,
         attempt=attempts[-1].attempt,
-        state=_ending(report, result),
+        state=last.ending,
         text=line.text,
-        said=result.text if result else "",
-        cause=report.cause,
-        tool=_failed_tool(report),
-        seconds=(execution.close_time - execution.start_time).total_seconds()
-        if execution and execution.close_time
-        else None,
-        taken=_total(taken for taken, _ in money),
-        returned=_total(returned for _, returned in money),
-        residuals=report.residuals,
+        said=last.answer,
+        cause=last.report.cause,
+        tool=_failed_tool(last.report),
+        seconds=_duration(executions.get(last_id)),
+        taken=_total(moved.taken for moved in money),
+        returned=_total(moved.returned for moved in money),
+        residuals=last.report.residuals,
     )
 
 
-def _money(report: SagaReport, result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
-    """What a saga took and returned, including the refunds of a rollback that finished after its line."""
-    taken, returned = money_moved(result, tools)
-    finished_later = report.state is SagaState.COMPENSATED and result.saga.state is not SagaState.COMPENSATED
-    return taken, taken if finished_later else returned
+def _duration(execution: WorkflowExecution | None) -> float | None:
+    """The seconds that a workflow took; None if Temporal's list, which lags a little, does not show it as closed."""
+    if execution is None or execution.close_time is None:
+        return None
+    return (execution.close_time - execution.start_time).total_seconds()
 
 
 def _failed_tool(report: SagaReport) -> str:
@@ -256,29 +293,32 @@ def _failed_tool(report: SagaReport) -> str:
     if report.cause is None:
         return ""
     if report.cause.step_no is not None:
+        # The report that is made for a terminated saga has no steps.
         return report.steps[report.cause.step_no - 1].tool if report.steps else ""
-    return next((step.tool for step in reversed(report.steps) if step.outcome is Outcome.REFUSED), "")
+    refused = [step.tool for step in report.steps if step.outcome is Outcome.REFUSED]
+    return refused[-1] if refused else ""
 
 
-def _ending(report: SagaReport, result: TurnResult | None) -> Ending:
-    return ending_of(report.state, no_effect=result is not None and result.no_effect)
-
-
-async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaReport, TurnResult | None]:
-    """A saga's report and result; a terminated saga has no result, and its report comes from its recovery."""
+async def _read_attempt(client: Client, batch_id: str, line: Line, ended: EndedAttempt) -> _LineSaga:
+    """Read the saga of an attempt that has ended, in its current state."""
+    saga = saga_id(batch_id, line, ended.attempt)
     try:
         result = await client.get_workflow_handle_for(GraphTurn.run, saga).result()
     except WorkflowFailureError:
+        # The saga was terminated, so its report comes from its recovery.
         detail = await read_saga(client, saga)
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})
-        return SagaReport.model_validate(fields | {"id": saga, "state": detail.state or state}), None
-    unsettled = result.saga.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-    if unsettled and await read_state(client, saga) is not result.saga.state:
+        report = SagaReport.model_validate(fields | {"id": saga, "state": detail.state or ended.state})
+        return _LineSaga(report, result=None)
+
+    report = result.saga
+    was_unfinished = report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+    if was_unfinished and await read_state(client, saga) is not report.state:
         # The rollback continued after the line had ended.
         detail = await read_saga(client, saga)
         if detail.state is not None:
-            return result.saga.model_copy(update={"state": detail.state, "residuals": detail.residuals}), result
-    return result.saga, result
+            report = report.model_copy(update={"state": detail.state, "residuals": detail.residuals})
+    return _LineSaga(report, result)
 
 
 # Reading the progress of a swarm: while it runs, after it has ended, and after it was terminated.
@@ -311,10 +351,12 @@ async def read_swarm(client: Client, batch_id: str) -> SwarmStatus | SwarmState 
     handle = handle_of(client, batch_id)
 
     async def read() -> SwarmStatus | SwarmState | None:
-        now = await handle.describe()
-        if now.status is WorkflowExecutionStatus.RUNNING:
+        description = await handle.describe()
+        if description.status is WorkflowExecutionStatus.RUNNING:
             return await handle.query(Swarm.status, rpc_timeout=QUERY_TIMEOUT)
-        return await handle.result() if now.status is WorkflowExecutionStatus.COMPLETED else None
+        if description.status is WorkflowExecutionStatus.COMPLETED:
+            return await handle.result()
+        return None
 
     return await if_found(_answer(batch_id, read()))
 
@@ -332,11 +374,15 @@ async def read_ended_attempts(client: Client, known: SwarmStatus | SwarmState) -
     """
     if isinstance(known, SwarmState):
         return known.ended
-    handle, ended = handle_of(client, known.batch.id), EndedAttempts()
-    while more := await _with_retries(
-        lambda: _answer(known.batch.id, handle.query(Swarm.ended, len(ended), rpc_timeout=QUERY_TIMEOUT))
-    ):
-        ended.extend(more)
+
+    handle = handle_of(client, known.batch.id)
+    ended = EndedAttempts()
+
+    async def read_next_part() -> tuple[EndedAttempt, ...]:
+        return await _answer(known.batch.id, handle.query(Swarm.ended, len(ended), rpc_timeout=QUERY_TIMEOUT))
+
+    while part := await _with_retries(read_next_part):
+        ended.extend(part)
     return ended
 
 
@@ -380,9 +426,11 @@ async def read_start_state(client: Client, batch_id: str) -> SwarmState | None:
 
 async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -> list[LateRollback]:
     """Return the attempts that ended with an unfinished rollback, and have been undone completely since."""
-    last = (await read_ended_attempts(client, known)).last()
-    unsettled = [attempt for attempt in last.values() if attempt.state in _UNSETTLED]
-    lines = await if_found(load_lines(client, known.batch)) if unsettled else None
+    attempts = await read_ended_attempts(client, known)
+    unfinished = [attempt for attempt in attempts.last().values() if attempt.state in _UNFINISHED_ROLLBACK]
+    if not unfinished:
+        return []
+    lines = await if_found(load_lines(client, known.batch))
     if lines is None:
         return []
 
@@ -393,9 +441,10 @@ async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -
         end = await if_found(end_if_closed(client, saga))
         if end is None:
             return None
+        # The finished rollback has returned whatever the line had kept when it ended.
         return LateRollback(attempt=attempt, returned=Counter(end.taken) - Counter(end.returned))
 
-    return [rollback for rollback in await bounded_gather(check, unsettled) if rollback]
+    return [rollback for rollback in await bounded_gather(check, unfinished) if rollback]
 
 
 async def up_to_date(client: Client, known: SwarmState) -> SwarmState:

@@ -115,16 +115,18 @@ _LIST = TypeAdapter(tuple[EndedAttempt, ...])
 
 
 def _compress(ended: EndedAttempts) -> str:
-    columns = [ended.places, ended.numbers, "".join(map(_LETTERS.__getitem__, ended.states))]
-    return b64encode(zlib.compress(to_json(columns), 1)).decode()
+    letters = "".join([_LETTERS[state] for state in ended.states])
+    columns = to_json([ended.places, ended.numbers, letters])
+    return b64encode(zlib.compress(columns, level=1)).decode()
 
 
 def _decompress(text: str) -> EndedAttempts:
     places, numbers, letters = from_json(zlib.decompress(b64decode(text)))
-    return EndedAttempts(places, numbers, [*map(_ENDINGS.__getitem__, letters)])
+    return EndedAttempts(places, numbers, [_ENDINGS[letter] for letter in letters])
 
 
 def _read(value: object) -> EndedAttempts:
+    """Validate an ``EndedField``, which may be in either of the forms that ``_write`` produces."""
     match value:
         case EndedAttempts():
             return value
@@ -152,8 +154,9 @@ class StopAfter(Frozen):
 
     def reached(self, failed: int, lines: int) -> bool:
         """Whether ``failed`` of ``lines`` lines are enough to pause."""
-        limit = self.lines if self.percent is None else math.ceil(lines * self.percent / 100)
-        return limit is not None and failed >= limit
+        if self.percent is not None:
+            return failed >= math.ceil(lines * self.percent / 100)
+        return self.lines is not None and failed >= self.lines
 
 
 class Streak(Frozen):
@@ -166,7 +169,9 @@ class Streak(Frozen):
         """The streak after one more line. An empty ``reason`` means that the line has not failed."""
         if not reason:
             return Streak()
-        return Streak(reason=reason, lines=self.lines + 1 if reason == self.reason else 1)
+        if reason != self.reason:
+            return Streak(reason=reason, lines=1)
+        return Streak(reason=reason, lines=self.lines + 1)
 
 
 class LateRollback(Frozen):
@@ -219,8 +224,11 @@ class SwarmState(Frozen):
         refunds = {rollback.attempt: rollback.returned for rollback in rollbacks}
         if not refunds:
             return self
-        returned, states = Counter(self.returned), [*self.ended.states]
+
+        returned = Counter(self.returned)
+        states = [*self.ended.states]
         for index, attempt in enumerate(self.ended):
+            # An attempt's state is part of the key, so one that is marked already does not match again.
             if attempt in refunds:
                 states[index] = Ending.COMPENSATED
                 returned.update(refunds[attempt])
@@ -238,7 +246,7 @@ class SwarmState(Frozen):
                 "failed": 0,
                 "streak": Streak(),
                 "pending": {},
-                # A line may already be waiting for the retry that the swarm was cancelled before.
+                # If the swarm was cancelled during a retry, a failed line may be in ``again`` already.
                 "again": tuple(dict.fromkeys((*self.again, *failures))),
             }
         )
@@ -279,7 +287,7 @@ def status_of(state: SwarmState, *, running: int = 0) -> SwarmStatus:
         batch=state.batch,
         running=running,
         pending=state.pending if running else {},
-        states=dict(+states),
+        states={ending: lines for ending, lines in states.items() if lines > 0},
         attempts=len(state.ended),
         paused=state.paused,
         stopped=state.stopped,

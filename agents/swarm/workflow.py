@@ -1,4 +1,13 @@
-"""``Swarm``: runs one agent saga for every line of a batch, with bounded concurrency; resumable after any loss."""
+"""``Swarm``: runs one agent saga for every line of a batch, with bounded concurrency; resumable after any loss.
+
+One history can't hold 100,000 lines, so the workflow continues as new after some hundreds of them. It does not wait for
+the running lines first. Their sagas outlive the run that has started them, and the next run takes them over::
+
+    run 1    starts lines 0 to 499; 498 and 499 are still running    passes on next=500, again=(498, 499)
+    run 2    tries to start 498 and 499, finds that their sagas exist, and waits for them; then starts 500, 501, ...
+
+A swarm that was terminated is resumed in the same way, from the state with which its last run began.
+"""
 
 import asyncio
 from bisect import bisect_right
@@ -63,7 +72,9 @@ class Swarm:
     @workflow.init
     def __init__(self, start: SwarmState) -> None:
         self._start = start
-        self._paused, self._stopped = start.paused, start.stopped
+        # Most of these are the fields of ``SwarmState``, which describes them.
+        self._paused = start.paused
+        self._stopped = start.stopped
         self._cancelled = False
         self._ended = start.ended
         self._next = start.next
@@ -72,7 +83,8 @@ class Swarm:
         self._pending = dict(start.pending)
         self._failed = start.failed
         self._streak = start.streak
-        self._taken, self._returned = Counter(start.taken), Counter(start.returned)
+        self._taken = Counter(start.taken)
+        self._returned = Counter(start.returned)
         self._pages: dict[int, Page] = {}
         self._started_in_run = 0
 
@@ -85,16 +97,28 @@ class Swarm:
             # The next run waits for the sagas of this one, so Temporal must have all of them.
             await workflow.wait_condition(self._all_started)
         except asyncio.CancelledError:
-            self._cancelled = True
-            if (task := asyncio.current_task()) is not None:
-                task.uncancel()
-            await uninterrupted(self._cancel_running())
-            await uninterrupted(work)
-            await uninterrupted(workflow.wait_condition(lambda: not self._running))
+            await self._wind_down(work)
+
         if self._is_unfinished() and not self._cancelled:
-            places = sorted(self._running, key=lambda place: self._running[place].saga_id not in self._pending)
-            workflow.continue_as_new(self._state(wait_for=tuple(places)))
+            workflow.continue_as_new(self._state(wait_for=self._running_places()))
         return self._state()
+
+    async def _wind_down(self, work: asyncio.Task[None]) -> None:
+        """After a cancel, cancel the running lines and wait for their rollbacks, whatever further cancels arrive."""
+        self._cancelled = True
+        task = asyncio.current_task()
+        if task is not None:
+            task.uncancel()
+        await uninterrupted(self._cancel_running())
+        await uninterrupted(work)
+        await uninterrupted(workflow.wait_condition(lambda: not self._running))
+
+    def _running_places(self) -> tuple[int, ...]:
+        """The places of the running lines, in the order in which the next run takes them over."""
+        # Pending lines need no slot. Behind the others, they would have to wait until one is free.
+        pending = [place for place, attempt in self._running.items() if attempt.saga_id in self._pending]
+        active = [place for place, attempt in self._running.items() if attempt.saga_id not in self._pending]
+        return (*pending, *active)
 
     @workflow.signal(name="countermand.pause")
     def pause(self, reason: str) -> None:
@@ -112,15 +136,18 @@ class Swarm:
     @workflow.signal(name="countermand.retry")
     def retry(self, reason: str) -> None:
         """Try the failed lines again, which are those without effects."""
-        due = {waiting.place for waiting in self._again} | self._running.keys()
-        self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
+        # A line counts as failed until its next attempt has ended, so it may be queued or running already.
+        being_retried = {attempt.place for attempt in self._again} | self._running.keys()
+        failed = [place for place in self._state().failures() if place not in being_retried]
+        self._again.extend(self._next_attempts(failed))
         self.resume(reason)
 
     @workflow.signal(name="countermand.rolled_back")
     def rolled_back(self, rollbacks: list[LateRollback]) -> None:
         """Mark attempts as compensated whose rollback finished after they had ended."""
         state = self._state().after(rollbacks)
-        self._ended, self._returned = state.ended, Counter(state.returned)
+        self._ended = state.ended
+        self._returned = Counter(state.returned)
 
     @workflow.signal(name=LINE_WAITS)
     def line_waits(self, saga: str, wait: LineWait | None) -> None:
@@ -154,15 +181,20 @@ class Swarm:
         return all(attempt.started for attempt in self._running.values())
 
     def _is_run_full(self) -> bool:
-        # A run first waits for the lines of the one before, and then has to start some of its own.
-        lines = max(self._start.lines_per_run, 2 * self._start.concurrency) + len(self._start.pending)
-        return self._started_in_run >= lines or workflow.info().is_continue_as_new_suggested()
+        """Whether this run should start no more lines, and continue as new."""
+        # Lines that are taken over from the previous run count as started. The limit leaves room for new ones too.
+        limit = max(self._start.lines_per_run, 2 * self._start.concurrency) + len(self._start.pending)
+        return self._started_in_run >= limit or workflow.info().is_continue_as_new_suggested()
 
     def _may_start(self) -> bool:
-        free = sum(attempt.saga_id not in self._pending for attempt in self._running.values()) < self._start.concurrency
-        return self._has_waiting() and free and not (self._paused or self._cancelled or self._is_run_full())
+        if self._paused or self._cancelled or self._is_run_full() or not self._has_waiting():
+            return False
+        # A line that waits for a provider takes no slot.
+        slots_in_use = sum(attempt.saga_id not in self._pending for attempt in self._running.values())
+        return slots_in_use < self._start.concurrency
 
     def _is_over(self) -> bool:
+        """Whether this run has nothing more to start or to wait for."""
         if self._cancelled:
             return not self._running
         return self._is_run_full() or not self._is_unfinished()
@@ -173,20 +205,28 @@ class Swarm:
             await workflow.wait_condition(lambda: self._is_over() or self._may_start())
             if not self._may_start():
                 return
-            if self._again:
-                attempt = self._again.popleft()
-            else:
-                attempt, self._next = Attempt(self._next), self._next + 1
+
+            attempt = self._take_next_attempt()
             self._started_in_run += 1
             line = await self._line(attempt.place)
             if self._cancelled:
+                # The cancel came while the line's page was read. The line is left for a resumed swarm.
                 self._again.appendleft(attempt)
                 return
+
             attempt.saga_id = saga_id(self._start.batch.id, line, attempt.number)
             self._running[attempt.place] = attempt
             attempt.task = asyncio.create_task(self._run_line(attempt, line))
 
+    def _take_next_attempt(self) -> Attempt:
+        if self._again:
+            return self._again.popleft()
+        attempt = Attempt(self._next)
+        self._next += 1
+        return attempt
+
     async def _line(self, place: int) -> Line:
+        """Return the line at a place. Each page is fetched once in a run, when its first line is needed."""
         refs = self._start.batch.pages
         number = bisect_right(refs, place, key=lambda ref: ref.first) - 1
         if number not in self._pages:
@@ -194,24 +234,32 @@ class Swarm:
         return self._pages[number].lines[place - refs[number].first]
 
     async def _run_line(self, attempt: Attempt, line: Line) -> None:
+        """Run an attempt and record its end. After too many failures, pause the swarm."""
         end = await self._run_saga(attempt, line)
+
         self._ended.extend([EndedAttempt(attempt.place, attempt.number, end.state)])
         self._taken.update(end.taken)
         self._returned.update(end.returned)
         del self._running[attempt.place]
         self._pending.pop(attempt.saga_id, None)
+
         self._streak = self._streak.after(end.reason)
         if end.state is not Ending.COMMITTED:
-            self._failed += 1
-            if not self._paused and (why := self._why_pause()):
-                self._paused = why
-                self._stopped = True
+            self._count_failure()
+
+    def _count_failure(self) -> None:
+        self._failed += 1
+        if self._paused:
+            return
+        if why := self._why_pause():
+            self._paused = why
+            self._stopped = True
 
     def _why_pause(self) -> str:
         """Return why the swarm starts no more lines after a failure, or an empty string if it continues."""
         if stop := self._start.stop_after:
             return f"{self._failed} lines failed" if stop.reached(self._failed, self._start.batch.lines) else ""
-        # Failures often end sooner than the successes that run with them.
+        # Failures often end sooner than the successes that run with them, so a streak below the concurrency is normal.
         is_long = self._streak.lines >= max(_SHORTEST_STREAK, self._start.concurrency)
         if is_long and self._has_waiting():
             return f"{self._streak.lines} lines in a row failed for one reason"
@@ -220,13 +268,28 @@ class Swarm:
     async def _run_saga(self, attempt: Attempt, line: Line) -> LineEnd:
         """Start the attempt's saga, unless an earlier run has started it, and wait for its end."""
         if wait := self._pending.get(attempt.saga_id):
+            # An earlier run has started this line, which now waits for a provider, perhaps for days. So this waits for
+            # its signal before it begins to poll. The wait is limited, because a terminated line sends no signal.
             attempt.started = True
-            # A line that was terminated sends no signal.
             left = max(wait.deadline - workflow.now(), timedelta(seconds=1))
             await wait_until(lambda: self._cancelled or attempt.saga_id not in self._pending, within=left)
             return await wait_for_end(attempt.saga_id)
+
+        try:
+            child = await start_turn(self._turn_for(line), attempt.saga_id)
+        except WorkflowAlreadyStartedError:
+            attempt.started = True
+            return await wait_for_end(attempt.saga_id)
+        attempt.started = True
+
+        try:
+            return end_of(await child, served_tools())
+        except ChildWorkflowError:
+            return TERMINATED
+
+    def _turn_for(self, line: Line) -> TurnInput:
         limits = {} if line.max_attempts is None else {"max_attempts": line.max_attempts}
-        request = TurnInput(
+        return TurnInput(
             text=line.text,
             model=line.model or self._start.model,
             graph=self._start.graph,
@@ -235,16 +298,6 @@ class Swarm:
             principal=self._start.principal,
             options=self._start.options.model_copy(update=limits),
         )
-        try:
-            child = await start_turn(request, attempt.saga_id)
-        except WorkflowAlreadyStartedError:
-            attempt.started = True
-            return await wait_for_end(attempt.saga_id)
-        attempt.started = True
-        try:
-            return end_of(await child, served_tools())
-        except ChildWorkflowError:
-            return TERMINATED
 
     async def _cancel_running(self) -> None:
         """Cancel every running saga; ``_work`` waits until they have ended."""
@@ -253,6 +306,7 @@ class Swarm:
         await asyncio.gather(*(cancel_workflow(attempt.saga_id, reason) for attempt in self._running.values()))
 
     def _state(self, wait_for: tuple[int, ...] = ()) -> SwarmState:
+        """The swarm's current state. ``wait_for`` has the places of running lines that the next run must take over."""
         return self._start.model_copy(
             update={
                 "paused": self._paused,
