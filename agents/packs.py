@@ -1,4 +1,12 @@
-"""Packs: toolsets with the graph, the models and the batch record that belong to them."""
+"""Packs: toolsets with the graph, the models and the batch record that belong to them.
+
+Commands such as ``chat`` and ``swarm`` know no application. A pack gives them one::
+
+    TOOLS = Pack(book, cancel, graph="app:agent")    # in app.py
+    COUNTERMAND_TOOLS=app:TOOLS countermand chat
+
+An installed package can name its pack in an entry point instead. ``load_tools`` combines all of these into one pack.
+"""
 
 import pkgutil
 import re
@@ -139,7 +147,7 @@ class Pack(Toolset):
         simulator: Callable[[Collection[str], str], Simulator | None] | None = None,
     ) -> None:
         super().__init__(*members, lifespan=lifespan)
-        if graph is not None and not (type(graph) is str and re.fullmatch(r"[\w.]+:[\w.]+", graph, re.ASCII)):
+        if graph is not None and not _is_import_name(graph):
             raise ToolDeclarationError(f"graph is {graph!r:.60}: name it as module:attribute, such as 'app:agent'")
         self.graph: str | None = graph
         self.models: Models = models or {}
@@ -157,8 +165,11 @@ class Pack(Toolset):
 
     @property
     def graph_name(self) -> str | None:
-        """The name under which its graph is served."""
-        return self.graph and self.graph.replace(":", ".")[-64:]
+        """The name under which the pack's graph is served; None if it has no graph."""
+        if self.graph is None:
+            return None
+        # The name has to be a valid id: no colon, and at most 64 characters.
+        return self.graph.replace(":", ".")[-64:]
 
     def load_graph(self) -> "Pregel[Any, Any, Any, Any]":
         """Import its graph. Raises ``CountermandError`` if it has none, or if that fails."""
@@ -174,17 +185,24 @@ class Pack(Toolset):
         return self._simulator(tools, url) if self._simulator else None
 
     def _include(self, other: "Pack") -> None:
+        """Add another pack's models, and take from that pack whatever this one does not have yet."""
         for name, model in other.models.items():
-            if self.models.get(name, model) != model:
+            if name in self.models and self.models[name] != model:
                 raise ToolDeclarationError(
                     f"two different models are named {name!r}: rename one, or load only one pack"
                 )
         self.models = {**self.models, **other.models}
         if self.graph is None:
             self.graph = other.graph
+            # Examples are about a graph, so they come only with it.
             self.examples = self.examples or other.examples
         self.batch_record = self.batch_record or other.batch_record
         self._simulator = self._simulator or other._simulator  # noqa: SLF001 - of the same class
+
+
+def _is_import_name(value: object) -> bool:
+    """Whether a value is a text of the form ``module:attribute``, and not, say, the graph itself."""
+    return type(value) is str and re.fullmatch(r"[\w.]+:[\w.]+", value, re.ASCII) is not None
 
 
 def pack_of(client: Client) -> Pack:
@@ -204,11 +222,19 @@ def load_tools(names: str = "") -> Pack:
     Raises:
         ToolDeclarationError: A name can't be imported or is not a toolset, or two toolsets conflict.
     """
+    # For each toolset's name, where it was given. Error messages cite that.
     sources = {name.strip(): _VARIABLE for name in names.split(",") if name.strip()}
-    for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: entry.name == _FALLBACK):
-        if entry.name != _FALLBACK or not sources:
+    installed = entry_points(group=ENTRY_POINTS)
+    for entry in installed:
+        if entry.name != _FALLBACK:
             sources.setdefault(entry.value, f"entry point {entry.name!r}")
-    return Pack(BUILTIN, *(_load(name, source) for name, source in sources.items()))
+
+    fallbacks = [entry for entry in installed if entry.name == _FALLBACK]
+    if fallbacks and not sources:
+        sources[fallbacks[0].value] = f"entry point {_FALLBACK!r}"
+
+    toolsets = [_load(name, source) for name, source in sources.items()]
+    return Pack(BUILTIN, *toolsets)
 
 
 def import_named(name: str, source: str, *, local: bool = True) -> object:
@@ -227,6 +253,7 @@ def import_named(name: str, source: str, *, local: bool = True) -> object:
 
 
 def _load(name: str, source: str) -> Toolset:
+    """Import a toolset. Only a name from the user's own setting may refer to a module in the current folder."""
     named = import_named(name, source, local=source == _VARIABLE)
     # A ``Countermand`` stands for its tools.
     toolset = getattr(named, "tools", named)

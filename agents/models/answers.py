@@ -13,7 +13,7 @@ from typing import Any
 from langchain_core.messages import AIMessage
 
 MAX_SHOWN = 80
-"""Characters of an unknown finish reason that are shown."""
+"""The most characters of an unknown finish reason that are shown."""
 
 
 class Finish(StrEnum):
@@ -49,32 +49,33 @@ FINISH_REASONS: Mapping[Finish, str] = {
 }
 """The ``finish_reason`` that marks each of these in a message; the others need none."""
 
-_FINISHES: Mapping[str, Finish] = {
-    **dict.fromkeys(
-        ("length", "incomplete", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded"),
-        Finish.CUT,
+_PROVIDER_REASONS: Mapping[Finish, tuple[str, ...]] = {
+    Finish.CUT: (
+        "length",
+        "incomplete",
+        "max_tokens",
+        "max_output_tokens",
+        "model_length",
+        "model_context_window_exceeded",
     ),
-    **dict.fromkeys(
-        ("error", "pause_turn", "malformed_function_call", "unexpected_tool_call", "load"), Finish.BROKEN_OFF
+    Finish.BROKEN_OFF: ("error", "pause_turn", "malformed_function_call", "unexpected_tool_call", "load"),
+    Finish.FILTERED: (
+        "content_filter",
+        "content_filtered",
+        "guardrail_intervened",
+        "safety",
+        "recitation",
+        "language",
+        "blocklist",
+        "prohibited_content",
+        "spii",
+        "image_safety",
     ),
-    **dict.fromkeys(
-        (
-            "content_filter",
-            "content_filtered",
-            "guardrail_intervened",
-            "safety",
-            "recitation",
-            "language",
-            "blocklist",
-            "prohibited_content",
-            "spii",
-            "image_safety",
-        ),
-        Finish.FILTERED,
-    ),
-    "refusal": Finish.REFUSED,
+    Finish.REFUSED: ("refusal",),
 }
-"""By the providers' values, in lower case."""
+"""The finish reasons, in lower case, by which providers report each kind of partial answer."""
+
+_FINISHES = {reason: finish for finish, reasons in _PROVIDER_REASONS.items() for reason in reasons}
 
 _NORMAL = re.compile(
     r"(stop|stop_sequence|stop_word|end|end_turn|eos|eos_token|finish|finished|complete|completed"
@@ -83,6 +84,7 @@ _NORMAL = re.compile(
 """The values that mean a complete answer. LangChain concatenates those of a stream's chunks."""
 
 _FIELDS = ("finish_reason", "stop_reason", "done_reason", "stopReason")
+"""Where the providers' clients put the finish reason in a message's ``response_metadata``."""
 
 
 def finish_of(answer: AIMessage, *, reason_expected: bool) -> Finish:
@@ -94,16 +96,16 @@ def finish_of(answer: AIMessage, *, reason_expected: bool) -> Finish:
     """
     metadata = answer.response_metadata
     reason = _read_reason(metadata)
-    finish = _FINISHES.get(reason, Finish.COMPLETE)
     if refusal_of(answer):
-        finish = Finish.REFUSED
-    elif finish is Finish.COMPLETE and _is_blocked(metadata):
-        finish = Finish.FILTERED
-    elif finish is Finish.COMPLETE and reason_expected and not reason:
-        finish = Finish.BROKEN_OFF
-    if finish is Finish.COMPLETE and not (answer.text.strip() or answer.tool_calls or answer.invalid_tool_calls):
-        return Finish.EMPTY
-    return finish
+        return Finish.REFUSED
+    if reason in _FINISHES:
+        return _FINISHES[reason]
+    if _is_blocked(metadata):
+        return Finish.FILTERED
+    if reason_expected and not reason:
+        return Finish.BROKEN_OFF
+    has_content = answer.text.strip() or answer.tool_calls or answer.invalid_tool_calls
+    return Finish.COMPLETE if has_content else Finish.EMPTY
 
 
 def why_incomplete(answer: AIMessage) -> str:
@@ -116,7 +118,7 @@ def why_incomplete(answer: AIMessage) -> str:
         return f"the model's answer ended for the unknown reason {reason[:MAX_SHOWN]!a}"
     if answer.invalid_tool_calls:
         return "the model's answer has a call whose arguments are not valid JSON"
-    # A provider sends this in place of a streamed refusal, or of a call that it could not parse.
+    # A provider sends a blank answer in place of a streamed refusal, or of a call that it could not parse.
     is_blank = not (answer.content or answer.tool_calls or any(answer.additional_kwargs.values()))
     if reason and is_blank:
         return FINISH_DESCRIPTIONS[Finish.EMPTY]
@@ -125,24 +127,28 @@ def why_incomplete(answer: AIMessage) -> str:
 
 def refusal_of(answer: AIMessage) -> str:
     """The text of a refusal that is separate from the answer's text, as OpenAI sends it."""
-    separate = answer.additional_kwargs.get("refusal")
-    blocks = answer.content if isinstance(answer.content, list) else []
-    in_content = [
-        block.get("refusal") for block in blocks if isinstance(block, dict) and block.get("type") == "refusal"
-    ]
-    return " ".join(str(part) for part in (separate, *in_content) if part)
+    parts = [answer.additional_kwargs.get("refusal")]
+    if isinstance(answer.content, list):
+        blocks = [block for block in answer.content if isinstance(block, dict)]
+        parts += [block.get("refusal") for block in blocks if block.get("type") == "refusal"]
+    return " ".join(str(part) for part in parts if part)
 
 
 def _read_reason(metadata: Mapping[str, Any]) -> str:
-    values = [*(metadata.get(name) for name in _FIELDS), _nested(metadata, "incomplete_details").get("reason")]
-    # OpenAI's Responses API gives a reason only for incomplete answers.
-    values.append(metadata.get("status") if metadata.get("status") in ("completed", "incomplete") else None)
-    reason = next((str(value) for value in values if value), "").lower()
-    # langchain concatenates the metadata of chunks, so a server that sends the reason in several repeats it.
+    """Return the finish reason in lower case, wherever its provider puts it; empty if there is none."""
+    candidates = [metadata.get(name) for name in _FIELDS]
+    # OpenAI's Responses API gives a reason only for incomplete answers, and otherwise just a status.
+    candidates.append(_nested(metadata, "incomplete_details").get("reason"))
+    if metadata.get("status") in ("completed", "incomplete"):
+        candidates.append(metadata["status"])
+
+    reason = next((str(candidate) for candidate in candidates if candidate), "").lower()
+    # LangChain concatenates the metadata of chunks. If a server sends the reason twice, "stopstop" has to be "stop".
     return re.sub(r"^(.+?)\1+$", r"\1", reason)
 
 
 def _is_blocked(metadata: Mapping[str, Any]) -> bool:
+    """Whether Gemini has blocked the prompt. It reports that separately from the finish reason."""
     reason = _nested(metadata, "prompt_feedback").get("block_reason")
     return bool(reason) and not str(reason).endswith("UNSPECIFIED")
 

@@ -36,7 +36,8 @@ def _openai_options(timeout: float) -> Mapping[str, Any]:
 
 
 def _ollama_options(timeout: float) -> Mapping[str, Any]:
-    # It ignores the options of the other clients, and never retries. Its server cuts a prompt over num_ctx silently.
+    # Ollama's client ignores the options of the others, and never retries. Its server silently cuts a prompt that has
+    # more than ``num_ctx`` tokens.
     return {"client_kwargs": {"timeout": timeout}, "num_ctx": configured_window()}
 
 
@@ -55,7 +56,7 @@ def create_client(name: str) -> BaseChatModel:
     try:
         return cast("BaseChatModel", init_chat_model(name, **options(silence_timeout())))
     except Exception as error:
-        # Every client raises other errors for a missing key or an unknown name.
+        # Each client has its own errors for a missing key or an unknown name.
         raise ModelUnavailable(f"{name}: {as_one_line(error)}") from error
 
 
@@ -84,8 +85,12 @@ def scripted_model(name: str, path: Path) -> ScriptedModel:
     if path.suffix != ".json":
         return ScriptedModel(steps=load_script(path), source=name)
     try:
-        match json.loads(path.read_bytes()):
-            case {"messages": messages} | messages:
+        recording: Any = json.loads(path.read_bytes())
+        # The file has a list of messages, or an object such as a request or a graph's state that contains them.
+        match recording:
+            case {"messages": messages}:
                 return ScriptedModel.from_messages(messages)
+            case _:
+                return ScriptedModel.from_messages(recording)
     except (OSError, ValueError, TypeError) as error:
         raise ModelUnavailable(f"recording {path}: {as_one_line(error)}") from error

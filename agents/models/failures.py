@@ -19,11 +19,15 @@ _TEMPORARY = {408, 409, 425, 429}
 def is_temporary(error: BaseException) -> bool:
     """Return whether a model call may succeed if it is retried after this error."""
     if not isinstance(error, Exception):
+        # The call was cancelled, or the process is exiting.
         return False
     if isinstance(error, ApplicationError):
         return not error.non_retryable
-    refused = 400 <= (status := _status(error)) < 500 and status not in _TEMPORARY  # noqa: PLR2004 - client errors
-    return not (refused or is_overflow(error) or isinstance(error, CountermandError))
+    if isinstance(error, CountermandError) or is_overflow(error):
+        return False
+    status = _status(error)
+    is_client_error = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return status in _TEMPORARY or not is_client_error
 
 
 def is_overflow(error: Exception) -> bool:
@@ -37,7 +41,7 @@ def is_overflow(error: Exception) -> bool:
     return getattr(error, "type", "") == "exceed_context_size_error" or getattr(error, "param", "") == "input_tokens"
 
 
-# These errors have no common base class: OpenAI's and Anthropic's have status and response, Ollama's only the status.
 def _status(error: Exception) -> int:
+    """The HTTP status of a provider's error, or 0. The clients' errors share no base class, only this attribute."""
     status: object = getattr(error, "status_code", 0)
     return status if isinstance(status, int) else 0

@@ -31,7 +31,9 @@ def uses_file(name: str) -> bool:
 def script_version(name: str) -> int:
     """Return when a model's script was last edited, so that a worker reads it again; 0 for other models."""
     kind, _, path = name.partition(":")
-    return Path(path).stat().st_mtime_ns if kind == "script" and Path(path).is_file() else 0
+    if kind != "script" or not Path(path).is_file():
+        return 0
+    return Path(path).stat().st_mtime_ns
 
 
 def grant_model(name: str, state_folder: Path) -> None:
@@ -53,20 +55,28 @@ def check_model_files(name: str) -> None:
     Raises:
         ModelUnavailable: It may not. The message is the same whether or not the file exists.
     """
-    grants = _grant_folder.get()
-    if not uses_file(name) or (grants is not None and _grant(name, grants).is_file()):
+    if not uses_file(name) or _is_granted(name) or _is_in_model_folder(name):
         return
-    folder = os.environ.get(MODEL_FOLDER)
-    if folder:
-        # Resolved, so that no link leads out of the folder.
-        file = Path(name.removeprefix("script:")).resolve()
-        if file.is_relative_to(Path(folder).resolve()) and file.suffix in _EXTENSIONS:
-            return
     raise ModelUnavailable(
         "script: this worker does not use the files of models that a workflow names: name the model in a command on "
         f"the worker's machine, or set {MODEL_FOLDER} where the worker runs"
     )
 
 
+def _is_granted(name: str) -> bool:
+    state_folder = _grant_folder.get()
+    return state_folder is not None and _grant(name, state_folder).is_file()
+
+
+def _is_in_model_folder(name: str) -> bool:
+    folder = os.environ.get(MODEL_FOLDER)
+    if not folder:
+        return False
+    # The paths are resolved, so that no link leads out of the folder.
+    file = Path(name.removeprefix("script:")).resolve()
+    return file.is_relative_to(Path(folder).resolve()) and file.suffix in _EXTENSIONS
+
+
 def _grant(name: str, state_folder: Path) -> Path:
+    """The empty file whose existence allows a model."""
     return state_folder / _GRANTS / hashlib.sha256(name.encode()).hexdigest()

@@ -36,10 +36,12 @@ def check_model_name(name: str, models: Models) -> None:
     """
     kind, _, rest = name.partition(":")
     if kind in models:
-        if rest and callable(create := models[kind]):
-            create(rest)
+        factory = models[kind]
+        if rest and callable(factory):
+            # Only a pack's factory knows which names it accepts. It raises for any other.
+            factory(rest)
     elif kind == "script":
-        # Only for a script: the base class of all models takes a second to load.
+        # This is imported late, because the base class of all models takes a second to load.
         from countermand.agents.models.clients import scripted_model  # noqa: PLC0415
 
         scripted_model(name, Path(rest))
@@ -71,7 +73,7 @@ def check_provider(name: str, models: Models) -> None:
         )
     known = _PROVIDERS.get(kind)
     if known is None:
-        # Only for these: LangChain, which knows the others, takes a second to load.
+        # LangChain may know this provider, and creating its client is the check. The import takes a second.
         from countermand.agents.models.clients import create_client  # noqa: PLC0415
 
         create_client(name)

@@ -75,28 +75,33 @@ def usage_of(answer: AIMessage, model: str, price: ModelPrice | None) -> Usage:
         output_tokens=metadata["output_tokens"],
         cached_tokens=details.get("cache_read", 0),
     )
-    written = details.get("cache_creation") or sum(details.get(kind, 0) for kind in _CACHE_WRITES)
-    cost = _cost_at(price, usage, written) if price else _list_cost(model, usage, written)
+
+    cache_writes = details.get("cache_creation") or sum(details.get(kind, 0) for kind in _CACHE_WRITES)
+    cost = _cost_at(price, usage, cache_writes) if price else _list_cost(model, usage, cache_writes)
     return usage.model_copy(update={"cost": cost})
 
 
-def _cost_at(price: ModelPrice, usage: Usage, written: int) -> ModelCost:
+def _cost_at(price: ModelPrice, usage: Usage, cache_writes: int) -> ModelCost:
     amount = usage.input_tokens * price.input + usage.output_tokens * price.output
-    for tokens, rate in ((usage.cached_tokens, price.cache_read), (written, price.cache_write)):
-        if rate is not None:
-            amount += tokens * (rate - price.input)
+    # The input tokens include those of the cache, so only the difference in their price is added.
+    if price.cache_read is not None:
+        amount += usage.cached_tokens * (price.cache_read - price.input)
+    if price.cache_write is not None:
+        amount += cache_writes * (price.cache_write - price.input)
     return ModelCost(amount=amount / MILLION, currency=price.currency)
 
 
 @cache
 def _has_list_prices() -> bool:
+    """Whether the extra ``prices`` is installed. The answer is cached, so that the warning appears only once."""
     found = find_spec("genai_prices") is not None
     if not found:
         logging.getLogger(__name__).warning("%s", ExtraMissing("prices", "showing the cost of model calls"))
     return found
 
 
-def _list_cost(model: str, usage: Usage, written: int) -> ModelCost | None:
+def _list_cost(model: str, usage: Usage, cache_writes: int) -> ModelCost | None:
+    """The cost at the provider's list price; None if that price is unknown."""
     if not _has_list_prices():
         return None
     import genai_prices  # noqa: PLC0415 - an optional dependency
@@ -106,7 +111,7 @@ def _list_cost(model: str, usage: Usage, written: int) -> ModelCost | None:
         input_tokens=usage.input_tokens,
         output_tokens=usage.output_tokens,
         cache_read_tokens=usage.cached_tokens,
-        cache_write_tokens=written,
+        cache_write_tokens=cache_writes,
     )
     try:
         return ModelCost(amount=genai_prices.calc_price(tokens, name, provider_id=provider).total_price, currency="usd")

@@ -1,9 +1,17 @@
-"""Turns a recorded conversation into a script, so that what a real model did becomes a test."""
+"""Turns a recorded conversation into a script, so that what a real model did becomes a test.
+
+In the test the real tools run, and return other ids than in the recording. So where the model passed on an id from a
+result, the script gets a reference to that result, with the recorded id as its default::
+
+    recorded    quote() returns {"quote_id": "q_17"}    reserve(quote_id="q_17")
+    script      quote()                                 reserve(quote_id='{{quote[0].quote_id or "q_17"}}')
+"""
 
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from langchain_core.messages import (
@@ -32,9 +40,9 @@ def script_of(messages: Iterable[BaseMessage | dict[str, Any]]) -> RecordedScrip
     parsed = [_parse(number, message) for number, message in enumerate(messages, start=1)]
     script = RecordedScript(said=[], steps=[])
     references = _References()
-    for text, replies in _turns(parsed):
-        script.said.append(text)
-        script.steps.extend(_steps(replies, references))
+    for turn in _turns(parsed):
+        script.said.append(turn.text)
+        script.steps.extend(_steps(turn.replies, references))
     if not script.said:
         raise ValueError("the recording has no answer to a user's message")
     return script
@@ -42,29 +50,49 @@ def script_of(messages: Iterable[BaseMessage | dict[str, Any]]) -> RecordedScrip
 
 def _parse(number: int, message: BaseMessage | dict[str, Any]) -> BaseMessage:
     try:
-        if not isinstance(message, dict):
-            return convert_to_messages([message])[0]
-        if "data" in message:
-            return messages_from_dict([message])[0]
-        fields = {name: value for name, value in message.get("kwargs", message).items() if value is not None}
-        if fields.get("role") == "assistant" and any("function" in call for call in fields.get("tool_calls", ())):
-            # In this form, LangChain keeps arguments that are not JSON as invalid calls.
-            return AIMessage(fields.get("content", ""), additional_kwargs={"tool_calls": fields["tool_calls"]})
-        return convert_to_messages([{"content": "", **fields}])[0]
+        if isinstance(message, dict):
+            return _from_json(message)
+        return convert_to_messages([message])[0]
     except (ValueError, KeyError, TypeError, NotImplementedError) as error:
         raise ValueError(f"message {number} is in neither OpenAI's format nor LangChain's") from error
 
 
-def _turns(messages: Iterable[BaseMessage]) -> list[tuple[str, list[BaseMessage]]]:
-    """Group messages into (user's text, replies), dropping an opening greeting and an unanswered last message."""
-    turns: list[tuple[str, list[BaseMessage]]] = []
+def _from_json(message: dict[str, Any]) -> BaseMessage:
+    """Convert a message from OpenAI's format, or from one of the forms in which LangChain serializes messages."""
+    if "data" in message:
+        # This is the form of LangChain's ``messages_to_dict``.
+        return messages_from_dict([message])[0]
+
+    # LangChain's ``dumpd`` puts the fields under "kwargs". The remaining forms have them at the top.
+    given = message.get("kwargs", message)
+    fields = {name: value for name, value in given.items() if value is not None}
+    if fields.get("role") == "assistant" and any("function" in call for call in fields.get("tool_calls", ())):
+        # These are OpenAI's calls. Passed like this, those whose arguments are not JSON are kept, as invalid calls.
+        return AIMessage(fields.get("content", ""), additional_kwargs={"tool_calls": fields["tool_calls"]})
+    return convert_to_messages([{"content": "", **fields}])[0]
+
+
+@dataclass
+class _Turn:
+    """What the user has said, and the messages of the model and its tools that followed."""
+
+    text: str
+    replies: list[BaseMessage]
+
+
+def _turns(messages: Iterable[BaseMessage]) -> list[_Turn]:
+    """Group messages into turns, dropping an opening greeting and an unanswered last message."""
+    turns: list[_Turn] = []
     for message in messages:
         if isinstance(message, HumanMessage):
-            unanswered = f"{turns.pop()[0]}\n" if turns and not turns[-1][1] else ""
-            turns.append((unanswered + message.text, []))
+            if turns and not turns[-1].replies:
+                # The user has sent several messages in a row, which got one answer.
+                turns[-1].text += f"\n{message.text}"
+            else:
+                turns.append(_Turn(str(message.text), replies=[]))
         elif turns and isinstance(message, AIMessage | ToolMessage):
-            turns[-1][1].append(message)
-    return [(text, replies) for text, replies in turns if replies]
+            turns[-1].replies.append(message)
+    return [turn for turn in turns if turn.replies]
 
 
 class _References:
@@ -75,15 +103,19 @@ class _References:
         self._results = Counter[str]()
 
     def add(self, tool: str, result: ToolMessage) -> None:
+        """Note the ids in a tool's next result. Errors are skipped, as a script's references don't count them."""
         if result.status == "error":
             return
+        index = self._results[tool]
+        # A result need not be JSON.
         with suppress(ValueError):
-            for path, field, value in _ids_in(json.loads(result.text)):
-                reference = f"{{{{{tool}[{self._results[tool]}]{path} or {json.dumps(value)}}}}}"
-                self._by_value.setdefault(_key(field, value), reference)
+            for found in _ids_in(json.loads(result.text)):
+                reference = "{{" + f"{tool}[{index}]{found.path} or {json.dumps(found.value)}" + "}}"
+                self._by_value.setdefault(_key(found.field, found.value), reference)
         self._results[tool] += 1
 
     def in_arguments(self, args: JsonObject) -> JsonObject:
+        """Return a call's arguments with each id from an earlier result replaced by its reference."""
         return {field: self._in_value(field, value) for field, value in args.items()}
 
     def _in_value(self, field: str, value: JsonValue) -> JsonValue:
@@ -100,30 +132,43 @@ class _References:
 
 def _key(field: str, value: str | int) -> tuple[str, str | int]:
     """Return the key by which an id is matched. A number includes its field's name, since it may be a quantity."""
-    return (kind_of(field) or field) if str(value).isdecimal() else "", value
+    if not str(value).isdecimal():
+        return "", value
+    return kind_of(field) or field, value
 
 
-def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[tuple[str, str, str | int]]:
+class _FoundId(NamedTuple):
+    """An id in a result: its path, such as ``.orders.0.order_id``, the name of its field, and its value."""
+
+    path: str
+    field: str
+    value: str | int
+
+
+def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[_FoundId]:
+    """Yield the values in a result whose fields are named like ids."""
     if isinstance(value, dict):
         for name, inner in value.items():
-            yield from _ids_in(inner, f"{path}.{name}", name) if name.isidentifier() else ()
+            # A reference can't spell other names.
+            if name.isidentifier():
+                yield from _ids_in(inner, f"{path}.{name}", name)
     elif isinstance(value, list):
         for place, item in enumerate(value):
             yield from _ids_in(item, f"{path}.{place}", field)
     elif isinstance(value, str | int) and (field == "id" or kind_of(field)):
-        yield path, field, value
+        yield _FoundId(path, field, value)
 
 
 def _steps(replies: list[BaseMessage], references: _References) -> list[JsonObject]:
     """Convert a turn's replies to script steps, which end with exactly one answer without calls."""
     steps: list[JsonObject] = []
-    tools: dict[str | None, str] = {}
+    tool_by_call_id: dict[str | None, str] = {}
     answer = ""
     for reply in replies:
-        if isinstance(reply, ToolMessage) and reply.tool_call_id in tools:
-            references.add(tools[reply.tool_call_id], reply)
+        if isinstance(reply, ToolMessage) and reply.tool_call_id in tool_by_call_id:
+            references.add(tool_by_call_id[reply.tool_call_id], reply)
         elif isinstance(reply, AIMessage) and (reply.tool_calls or reply.invalid_tool_calls):
-            tools |= {call["id"]: call["name"] for call in reply.tool_calls}
+            tool_by_call_id.update({call["id"]: call["name"] for call in reply.tool_calls})
             steps.append(_step_with_calls(reply, references))
         elif isinstance(reply, AIMessage):
             answer = reply.text

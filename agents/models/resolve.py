@@ -21,7 +21,7 @@ def resolve_model(name: str, models: Models) -> BaseChatModel:
     kind, _, rest = name.partition(":")
     if kind in models:
         model = models[kind]
-        # With fallbacks or a config it is no BaseChatModel, but forwards to one.
+        # A model with fallbacks or a config is not a ``BaseChatModel``, but forwards to one.
         return cast("BaseChatModel", model(rest) if callable(model) else model)
     if kind == "script":
         return scripted_model(name, Path(rest))

@@ -29,7 +29,7 @@ from langchain_core.callbacks import CallbackManagerForLLMRun
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, HumanMessage, InvalidToolCall, ToolMessage
 from langchain_core.messages import ToolCall as ModelCall
-from langchain_core.messages.tool import tool_call_chunk
+from langchain_core.messages.tool import ToolCallChunk, tool_call_chunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
 from langchain_core.runnables import Runnable, ensure_config
 from langchain_core.utils.function_calling import convert_to_openai_tool
@@ -45,7 +45,10 @@ from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import map_texts
 
-_REFERENCE = re.compile(r"\{\{\s*([\w-]+)(?:\[(\d+)\])?((?:\.\w+)+)(?: or (.+?))?\s*\}\}")
+_REFERENCE = re.compile(
+    r"\{\{\s*(?P<tool>[\w-]+)(?:\[(?P<index>\d+)\])?(?P<path>(?:\.\w+)+)(?: or (?P<default>.+?))?\s*\}\}"
+)
+"""A reference to a result, such as ``{{quote[0].total.amount or 0}}``."""
 
 
 # The base of chat models without a provider: they answer from the conversation and the tools that they may call.
@@ -107,19 +110,18 @@ class OfflineModel(BaseChatModel):
         run_manager: CallbackManagerForLLMRun | None = None,
         **kwargs: Any,
     ) -> Iterator[ChatGenerationChunk]:
+        """Yield the answer as a provider streams it: word by word, and then its calls and metadata."""
         answer = self.answer(messages)
         for word in split_words(answer.text) or [answer.text]:
             yield ChatGenerationChunk(message=AIMessageChunk(content=word))
-        calls = [(call["name"], json.dumps(call["args"]), call["id"]) for call in answer.tool_calls]
-        calls += [(call["name"] or "", call["args"] or "", call["id"]) for call in answer.invalid_tool_calls]
-        chunks = [tool_call_chunk(name=call[0], args=call[1], id=call[2], index=no) for no, call in enumerate(calls)]
+
         last = AIMessageChunk(
             content="",
-            tool_call_chunks=chunks,
+            tool_call_chunks=_call_chunks(answer),
             additional_kwargs=answer.additional_kwargs,
             response_metadata=answer.response_metadata,
         )
-        if chunks or last.additional_kwargs or last.response_metadata:
+        if last.tool_call_chunks or last.additional_kwargs or last.response_metadata:
             yield ChatGenerationChunk(message=last)
 
     @override
@@ -129,6 +131,18 @@ class OfflineModel(BaseChatModel):
         # LangChain's default switches threads for every word.
         for chunk in await asyncio.to_thread(lambda: list(self._stream(messages))):
             yield chunk
+
+
+def _call_chunks(answer: AIMessage) -> list[ToolCallChunk]:
+    """An answer's calls in their streamed form, in which the arguments are text that need not be valid JSON."""
+    chunks: list[ToolCallChunk] = []
+    for call in answer.tool_calls:
+        chunks.append(
+            tool_call_chunk(name=call["name"], args=json.dumps(call["args"]), id=call["id"], index=len(chunks))
+        )
+    for raw in answer.invalid_tool_calls:
+        chunks.append(tool_call_chunk(name=raw["name"] or "", args=raw["args"] or "", id=raw["id"], index=len(chunks)))
+    return chunks
 
 
 class ScriptMismatch(ApplicationError):
@@ -221,9 +235,13 @@ def load_script(path: Path) -> tuple[ScriptStep, ...]:
     Raises:
         ModelUnavailable: It is not YAML, or not a list of steps.
     """
-    with reading_file(
-        f"script {path}", ModelUnavailable, lambda field: f"step {dotted((int(field[0]) + 1, *field[1:]))}"
-    ):
+
+    def name_field(location: Sequence[int | str]) -> str:
+        # People count steps from 1.
+        step = int(location[0]) + 1
+        return f"step {dotted((step, *location[1:]))}"
+
+    with reading_file(f"script {path}", ModelUnavailable, name_field):
         return _parse(path.read_text("utf-8"))
 
 
@@ -284,6 +302,7 @@ class ScriptedModel(OfflineModel):
             )
         step = self.steps[no - 1]
         self._check(where, step.expect, messages)
+
         calls = [
             ModelCall(
                 name=call.tool,
@@ -312,17 +331,23 @@ class ScriptedModel(OfflineModel):
         )
 
     def _check(self, where: str, expect: Expect, messages: list[BaseMessage]) -> None:
+        """Raise ``ScriptMismatch`` unless the conversation is as a step expects. ``where`` names the step."""
         if expect.agent is not None and expect.agent != self.agent:
             raise ScriptMismatch(f"{where}: expected the agent {expect.agent}, got {self.agent or 'none'}")
+
         said = next((message.text for message in reversed(messages) if isinstance(message, HumanMessage)), "")
         if expect.said is not None and expect.said.casefold() not in said.casefold():
             raise ScriptMismatch(f"{where}: expected the user to say {expect.said!r}, got {said[:200]!r}")
+
         last = messages[-1] if messages else None
-        if expect.last_tool is not None and not (isinstance(last, ToolMessage) and last.name == expect.last_tool):
+        last_tool = last.name if isinstance(last, ToolMessage) else None
+        if expect.last_tool is not None and expect.last_tool != last_tool:
             raise ScriptMismatch(f"{where}: expected a result of {expect.last_tool}, got {_describe_last(messages)}")
+
         offered = [str(tool["function"]["name"]) for tool in self.offered]
         if missing := set(expect.offered) - set(offered):
-            wanted, got = ", ".join(sorted(missing)), ", ".join(offered) or "none"
+            wanted = ", ".join(sorted(missing))
+            got = ", ".join(offered) or "none"
             raise ScriptMismatch(f"{where}: expected the tools {wanted} to be offered, got {got}")
 
 
@@ -340,37 +365,42 @@ def _describe_last(messages: Sequence[BaseMessage]) -> str:
 
 
 def _fill_object(where: str, args: JsonObject, messages: Sequence[BaseMessage]) -> JsonObject:
+    """Replace the references in a call's arguments, at any depth."""
     return {name: map_texts(value, lambda text: _fill(where, text, messages)) for name, value in args.items()}
 
 
 def _fill(where: str, text: str, messages: Sequence[BaseMessage]) -> JsonValue:
     """Replace the references in a text. A text that is only a reference becomes the value itself, with its type."""
-    if (whole := _REFERENCE.fullmatch(text)) is not None:
+    if whole := _REFERENCE.fullmatch(text):
         return _resolve_reference(where, whole, messages)
     return _REFERENCE.sub(lambda match: str(_resolve_reference(where, match, messages)), text)
 
 
 def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[BaseMessage]) -> JsonValue:
+    """Return the value that a reference names, or its default if the conversation has no such value."""
     try:
         return _look_up(where, reference, messages)
     except (ScriptMismatch, json.JSONDecodeError):
-        if reference[4] is None:
+        if reference["default"] is None:
             raise
-        return json.loads(reference[4])
+        return json.loads(reference["default"])
 
 
 def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessage]) -> JsonValue:
-    tool, index, path, _ = reference.groups()
+    """Follow a reference into a tool's result. Raises ``ScriptMismatch`` if the result or the field is missing."""
+    tool = reference["tool"]
     results = [
         message.text
         for message in messages
         if isinstance(message, ToolMessage) and message.name == tool and message.status != "error"
     ]
-    at = int(index) if index else len(results) - 1
+    at = int(reference["index"]) if reference["index"] else len(results) - 1
     if not 0 <= at < len(results):
         raise ScriptMismatch(f"{where}: expected a result for {reference[0]}, got {len(results)} results of {tool}")
+
+    # The result of a repeated call ends with a note for the model, which is not JSON.
     value: JsonValue = json.loads(results[at].removesuffix(ALREADY_DONE))
-    for name in path.removeprefix(".").split("."):
+    for name in reference["path"].removeprefix(".").split("."):
         if isinstance(value, list):
             value = {str(place): item for place, item in enumerate(value)}
         if not isinstance(value, dict) or name not in value:

@@ -41,7 +41,7 @@ class TeamInvalid(CountermandError):
 
 
 class _NoModel(OfflineModel):
-    """Stands in for the model of a team whose turns name theirs."""
+    """The placeholder in a team that was built without a model. Each turn then has to name a model."""
 
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
@@ -49,12 +49,15 @@ class _NoModel(OfflineModel):
 
 
 def _name_or_model(value: object, as_name: ValidatorFunctionWrapHandler) -> object:
-    return value if callable(getattr(value, "get_name", None)) else as_name(value)
+    """Accept a chat model as it is, and validate anything else as a model's name."""
+    is_chat_model = callable(getattr(value, "get_name", None))
+    return value if is_chat_model else as_name(value)
 
 
 _ModelChoice = Annotated[
     str | ChatModel | None, GetPydanticSchema(lambda _, schema_of: schema_of(str | None)), WrapValidator(_name_or_model)
 ]
+"""A model or its name. pydantic can't validate the protocol ``ChatModel``, so its schema has only the name."""
 
 
 class Agent(Frozen):
@@ -88,14 +91,18 @@ def create_member(
 ) -> ChatGraph:
     """Create the node of an agent. Raises ``TeamInvalid`` if ``tools`` lacks one that it names."""
     offered = [*_tools_of(agent, tools), *handoffs]
+
     if agent.model is None or isinstance(agent.model, str):
+        # The middleware replaces this model if the agent or the turn names another.
         model = shared_model or _NoModel()
         middleware: list[Any] = [TurnMiddleware(model=agent.model or "", max_model_calls=max_model_calls)]
     else:
         model = agent.model
         middleware = [TurnMiddleware(keeps_model=True, max_model_calls=max_model_calls)]
+
     instructions = agent.instructions
     if keeps_open:
+        # This middleware brings the tools that commit and abort.
         middleware.append(KeepOpenMiddleware())
         instructions += f"\n{_STAYS_OPEN}\n"
     else:
@@ -109,12 +116,20 @@ def _tools_of(agent: Agent, loaded: Toolset) -> list[SagaTool]:
     """An agent's tools as a graph takes them."""
     if unknown := set(agent.tools) - set(loaded):
         raise TeamInvalid(f"{agent.name} has the unknown tool {min(unknown)!r}: use one of {', '.join(sorted(loaded))}")
-    given = {member.declaration.name: member for member in loaded.declared}
-    tools: list[SagaTool] = [
-        given[name] if isinstance(given[name], BaseTool) else declare_typed(loaded[name])
-        for name in agent.tools
-        if name != RUN_PLAN_SCRIPT
-    ]
+
+    declared = {member.declaration.name: member for member in loaded.declared}
+    tools: list[SagaTool] = []
+    for name in agent.tools:
+        if name == RUN_PLAN_SCRIPT:
+            # This tool is made below, from the agent's other tools.
+            continue
+        member = declared[name]
+        if isinstance(member, BaseTool):
+            tools.append(cast("SagaTool", member))
+        else:
+            # A tool that was declared without LangChain needs a LangChain tool around it.
+            tools.append(declare_typed(loaded[name]))
+
     if RUN_PLAN_SCRIPT not in agent.tools:
         return tools
     if not tools:

@@ -90,8 +90,10 @@ class Team(Frozen):
         """
         if not Path(path).is_file():
             raise TeamInvalid(f"team {path}: there is no such file")
+        # Errors name a field as the file does, where the policy's fields are at the top.
         with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
-            return cls.model_validate(_with_policy(_UniqueKeys(Path(path).read_text("utf-8")).get_single_data()))
+            content = _UniqueKeys(Path(path).read_text("utf-8")).get_single_data()
+            return cls.model_validate(_with_policy(content))
 
     def build(
         self,
@@ -117,6 +119,7 @@ class Team(Frozen):
         tools = Pack(BUILTIN, sagas.tools)
         shared_model = resolve_model(model, tools.models) if isinstance(model, str) else model
         tools_by_agent = {agent.name: agent.tools for agent in self.agents}
+
         graph = StateGraph(SharedState, context_schema=TurnContext)
         for agent in self.agents:
             member = create_member(
@@ -130,6 +133,7 @@ class Team(Frozen):
             graph.add_node(agent.name, member)
             graph.add_conditional_edges(agent.name, next_agent, [*agent.handoffs, END])
         graph.add_edge(START, self.agents[0].name)
+
         return sagas.wrap(
             graph.compile(checkpointer, name="team"),
             policy=self._policy_with_agents(),
@@ -148,9 +152,12 @@ class Team(Frozen):
         limited = {tool for agent in self.agents for tool in agent.limits}
         by_agent: dict[str, dict[str, Limit]] = {}
         for agent in self.agents:
-            if own := {tool: agent.limits.get(tool, Limit()) for tool in agent.tools if tool in limited}:
+            # A tool with limits by agent is refused to any agent without a limit, so those agents get an empty one.
+            own = {tool: agent.limits.get(tool, Limit()) for tool in agent.tools if tool in limited}
+            if own:
                 by_agent[agent.name] = own
-        return self.policy.model_copy(update={"limits": self.policy.limits.model_copy(update={"agents": by_agent})})
+        limits = self.policy.limits.model_copy(update={"agents": by_agent})
+        return self.policy.model_copy(update={"limits": limits})
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -174,4 +181,5 @@ def _with_policy(content: JsonValue) -> JsonValue:
     if not isinstance(content, dict) or "policy" in content:
         return content
     policy = {name: value for name, value in content.items() if name in Policy.model_fields}
-    return {name: value for name, value in content.items() if name not in policy} | {"policy": policy}
+    team = {name: value for name, value in content.items() if name not in policy}
+    return {**team, "policy": policy}
