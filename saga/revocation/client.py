@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowFailureError, WorkflowUpdateFailedError
@@ -25,6 +25,8 @@ Progress = Callable[[JobStatus], None]
 
 _SHOWN_SAGAS = 50
 _CLOSING_SAGAS = 20
+"""The most running sagas for which a preview checks whether they are about to close."""
+
 _QUERY_TIMEOUT = timedelta(seconds=5)
 _WORKER_WITHIN = timedelta(seconds=60)
 _FIRST_PAUSE = 0.05
@@ -68,17 +70,24 @@ class Revocation(JobStatus):
 
 def in_a_sentence(status: JobStatus) -> str:
     """The totals of a job's report so far, or of its preview."""
-    is_preview = status.confirmation is None
-    totals: Totals = status.preview if is_preview else status.done
-    words = _IN_PREVIEW if is_preview else _IN_REPORT
-    parts = [f"{counted(totals.sagas[each], 'saga')} {words[each]}" for each in words if each in totals.sagas]
+    if status.confirmation is None:
+        return _describe_totals(status.preview, _IN_PREVIEW, money_label="Money to return")
+    return _describe_totals(status.done, _IN_REPORT, money_label="Money returned")
+
+
+def _describe_totals(totals: Totals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
+    parts = [
+        f"{counted(totals.sagas[outcome], 'saga')} {words}"
+        for outcome, words in words_by_outcome.items()
+        if outcome in totals.sagas
+    ]
     if irreversible := totals.steps.get(Prospect.IRREVERSIBLE):
         parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
-    sentence = f"{'; '.join(parts) or 'No saga so far'}."
+
+    sentence = "; ".join(parts) or "No saga so far"
     if not totals.amounts:
-        return sentence
-    label = "Money to return" if is_preview else "Money returned"
-    return f"{sentence} {label}: {', '.join(totals.amounts)}."
+        return f"{sentence}."
+    return f"{sentence}. {money_label}: {', '.join(totals.amounts)}."
 
 
 async def start_preview(client: Client, selection: Selection, *, actor: str) -> str:
@@ -89,8 +98,10 @@ async def start_preview(client: Client, selection: Selection, *, actor: str) -> 
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
         raise NotRevocable(f"no committed saga is left to take back ({selection})")
+
     status = JobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
     given = JobInput(status=status, cursor=cursor)
+    # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
     return status.id
 
@@ -100,6 +111,7 @@ async def _await_records(client: Client, selection: Selection) -> None:
     owner = selection.scope.model_copy(update={"user": selection.user})
     query = f"WorkflowType = 'ApplicationSaga' AND ExecutionStatus = 'Running' AND {owner_query(owner)}"
     running = [run.id async for run in client.list_workflows(query, limit=_CLOSING_SAGAS)]
+    # If a saga has committed and is still writing its record, ``describe_workflow`` waits until it has closed.
     await bounded_gather(lambda saga_id: describe_workflow(client, saga_id), running)
 
 
@@ -146,12 +158,16 @@ async def confirm_revoke(
 
 async def confirm(client: Client, job_id: str, confirmation: Confirmation) -> None:
     """Confirm a preview without waiting for its job. Raises as ``confirm_revoke``."""
-    if (await read_status(client, job_id)).phase not in {Phase.DONE, Phase.UNCONFIRMED}:
+    status = await read_status(client, job_id)
+    has_ended = status.phase in {Phase.DONE, Phase.UNCONFIRMED}
+    if not has_ended:
         handle = client.get_workflow_handle_for(RevocationJob.run, job_id)
         try:
             await if_found(handle.execute_update(RevocationJob.confirm, confirmation))
         except WorkflowUpdateFailedError as error:
             raise NotRevocable(str(error.cause)) from error
+
+    # The job may have ended before the update reached it, so only its status shows whether it is confirmed.
     status = await read_status(client, job_id)
     if not status.to_undo:
         raise NotRevocable(f"{job_id} has nothing to undo: confirm a preview only if its to_undo is above 0")
@@ -176,6 +192,7 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
             return await handle.result()
         if run.status not in {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}:
             await _raise_failure(client, job_id)
+
         try:
             return await handle.query(RevocationJob.status, rpc_timeout=_QUERY_TIMEOUT)
         except RPCError as error:
@@ -187,6 +204,7 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
 
 
 async def _raise_failure(client: Client, job_id: str) -> None:
+    """Raise ``NotRevocable`` with the reason for which a job's workflow has failed, or was terminated."""
     try:
         await client.get_workflow_handle(job_id).result()
     except WorkflowFailureError as error:
@@ -195,17 +213,21 @@ async def _raise_failure(client: Client, job_id: str) -> None:
 
 
 async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as: Collection[Phase]) -> Revocation:
-    """Wait until a job has left some phases, and return it with its first sagas."""
+    """Wait until a job is in none of the phases ``as_long_as``, and return it with its first sagas."""
     pause = _FIRST_PAUSE
-    while (status := await read_status(client, job_id)).phase in as_long_as:
+    status = await read_status(client, job_id)
+    while status.phase in as_long_as:
         progress(status)
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, _LONGEST_PAUSE)
+        status = await read_status(client, job_id)
+
     sagas: list[SagaPreview] = []
     async with aclosing(revocation_lines(client, status)) as lines:
-        with suppress(StopAsyncIteration):
-            while len(sagas) < _SHOWN_SAGAS:
-                sagas.append(await anext(lines))
+        async for line in lines:
+            sagas.append(line)
+            if len(sagas) == _SHOWN_SAGAS:
+                break
     return Revocation(**dict(status), sagas=tuple(sagas))
 
 
@@ -214,17 +236,24 @@ async def revocation_lines(client: Client, status: JobStatus) -> AsyncGenerator[
 
     A saga whose revocation had not ended when its page was stored has its current state.
     """
-    for number in range(1, status.previewed_pages + 1):
-        if number > status.reported_pages:
-            for each in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
-                may_have_begun = status.confirmation and number == status.reported_pages + 1
-                is_chosen = each.preview.prospect is Prospect.UNDO
-                yield await _with_state(client, each.preview) if may_have_begun and is_chosen else each.preview
-            continue
+    for number in range(1, status.reported_pages + 1):
         for line in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
-            yield await _with_state(client, line) if line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION} else line
+            may_have_changed = line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
+            yield await _with_state(client, line) if may_have_changed else line
+
+    first_unreported = status.reported_pages + 1
+    for number in range(first_unreported, status.previewed_pages + 1):
+        # A confirmed job works on one page at a time, so only that page's sagas may have been revoked already.
+        is_in_progress = status.confirmation is not None and number == first_unreported
+        for previewed in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
+            line = previewed.preview
+            may_have_changed = is_in_progress and line.prospect is Prospect.UNDO
+            yield await _with_state(client, line) if may_have_changed else line
 
 
 async def _with_state(client: Client, line: SagaPreview) -> SagaPreview:
+    """Return a line with its saga's current state, if the revocation of that saga has begun."""
     state = await read_state(client, line.id)
-    return line if state is None or state in LASTING else line.model_copy(update={"state": state})
+    if state is None or state in LASTING:
+        return line
+    return line.model_copy(update={"state": state})

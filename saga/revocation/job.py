@@ -126,7 +126,7 @@ class JobStatus(Frozen):
 
 
 class JobInput(Frozen):
-    """What one run of a job passes to the next."""
+    """What one run of a job passes to the next. ``cursor`` is None once the preview is complete."""
 
     status: JobStatus
     cursor: Cursor | None
@@ -142,8 +142,12 @@ class Previewed(Frozen):
     uses: tuple[str, ...]
 
     def must_follow(self, newer: "Previewed") -> bool:
-        """Whether its undos have to wait for those of a newer saga."""
-        return bool({*self.changes} & {*newer.changes, *newer.uses} or {*self.uses} & {*newer.changes})
+        """Whether this saga's undos have to wait for a newer saga's, because one changes an object of the other."""
+        changes = set(self.changes)
+        if not changes.isdisjoint(newer.changes) or not changes.isdisjoint(newer.uses):
+            return True
+        # Two sagas that only use the same object are independent.
+        return not set(self.uses).isdisjoint(newer.changes)
 
 
 def page_id(job_id: str, kind: Literal["preview", "report"], number: int) -> str:
@@ -165,12 +169,15 @@ class RevocationJob:
         """Handle one page, and continue as a new run."""
         if given.cursor is not None:
             workflow.continue_as_new(await self._preview_page(given.cursor, given.forecast))
+
         if self._status.phase is Phase.PREVIEWED:
+            # A preview with nothing to undo does not wait.
             within = VALID_FOR if self._status.to_undo else timedelta()
             await wait_until(lambda: self._status.phase is not Phase.PREVIEWED, within=within, summary="a confirmation")
         if self._status.confirmation is None:
             self._set(phase=Phase.UNCONFIRMED)
             return self._status
+
         await self._revoke_page(self._status.reported_pages + 1)
         if self._status.reported_pages < self._status.previewed_pages:
             workflow.continue_as_new(JobInput(status=self._status, cursor=None))
@@ -185,6 +192,7 @@ class RevocationJob:
     @workflow.update
     def confirm(self, confirmation: Confirmation) -> None:
         """Begin to revoke, or continue after a stop."""
+        # The first confirmation remains the one that the audit log names.
         self._set(phase=Phase.REVOKING, confirmation=self._status.confirmation or confirmation)
 
     @confirm.validator
@@ -192,8 +200,9 @@ class RevocationJob:
         status = self._status
         if status.phase not in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}:
             raise ApplicationError(f"{status.id} is {status.phase}, so it can't be confirmed")
-        is_same_person = may_be_same_person(_account(confirmation.by), _account(status.requester))
-        if status.four_eyes and is_same_person and status.confirmation is None:
+        # Once another person has confirmed the job, its requester may continue it after a stop.
+        needs_other_person = status.four_eyes and status.confirmation is None
+        if needs_other_person and may_be_same_person(_account(confirmation.by), _account(status.requester)):
             raise ApplicationError(f"four_eyes: another person than its requester has to confirm {status.id}")
 
     @workflow.signal
@@ -210,40 +219,53 @@ class RevocationJob:
     # The preview.
 
     async def _preview_page(self, cursor: Cursor, forecast: Forecast) -> JobInput:
+        """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
         page = await _read(CHOOSE, [self._status.selection, cursor], Page)
-        looks = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
+        looks_by_saga = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
+
         forecaster = Forecaster(forecast)
         previewed: list[Previewed] = []
-        for saga, of_steps in zip(page.sagas, looks, strict=True):
-            previewed.append(_previewed(saga, forecaster.judge(saga, of_steps), of_steps))
+        for saga, looks in zip(page.sagas, looks_by_saga, strict=True):
+            previewed.append(_previewed(saga, forecaster.judge(saga, looks), looks))
         await self._store("preview", self._status.previewed_pages + 1, previewed)
-        self._set(previewed_pages=self._status.previewed_pages + 1)
-        for each in previewed:
-            needs_four_eyes = each.saga.four_eyes and each.preview.prospect is Prospect.UNDO
-            self._set(
-                preview=self._status.preview.plus(each.preview), four_eyes=self._status.four_eyes or needs_four_eyes
-            )
+        self._count_page(previewed)
+
         if self._status.phase is Phase.UNCONFIRMED:
+            # The preview was discarded meanwhile.
             return JobInput(status=self._status, cursor=None)
-        # A saga that a person has undone by hand does not count as the last one.
-        has_last = self._status.selection.last and any(each.preview.prospect is not Prospect.GONE for each in previewed)
-        if page.next is None or has_last:
+        # With ``last``, a page has one saga. If a person has undone that by hand, the search continues.
+        has_saga_in_effect = any(each.preview.prospect is not Prospect.GONE for each in previewed)
+        has_found_last = self._status.selection.last and has_saga_in_effect
+        if page.next is None or has_found_last:
             self._set(phase=Phase.PREVIEWED)
             return JobInput(status=self._status, cursor=None)
         return JobInput(status=self._status, cursor=page.next, forecast=forecaster.forecast)
 
+    def _count_page(self, page: Sequence[Previewed]) -> None:
+        """Add a stored page of the preview to the job's status."""
+        self._set(previewed_pages=self._status.previewed_pages + 1)
+        for each in page:
+            self._set(preview=self._status.preview.plus(each.preview))
+            if each.saga.four_eyes and each.preview.prospect is Prospect.UNDO:
+                self._set(four_eyes=True)
+
     # The revocations.
 
     async def _revoke_page(self, number: int) -> None:
+        """Revoke a page's sagas, and store their report. Only sagas that share no object are revoked concurrently."""
         page = await _read(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
+        # A page has its newest saga first, so a saga can only have to follow those whose tasks exist already.
         tasks: list[asyncio.Task[SagaPreview]] = []
         for place, each in enumerate(page):
             before = [tasks[newer] for newer in range(place) if each.must_follow(page[newer])]
             tasks.append(asyncio.create_task(self._finish(each, before)))
-        await self._store("report", number, await asyncio.gather(*tasks))
+
+        report = await asyncio.gather(*tasks)
+        await self._store("report", number, report)
         self._set(reported_pages=number)
 
     async def _finish(self, previewed: Previewed, before: Sequence[Awaitable[object]]) -> SagaPreview:
+        """Wait for the sagas ``before`` this one, revoke it if the preview has promised that, and return its line."""
         line = previewed.preview
         for newer in before:
             await newer
@@ -255,10 +277,12 @@ class RevocationJob:
     async def _revoke(self, saga: ChosenSaga) -> SagaPreview:
         """Revoke a saga, unless something has changed since the preview."""
         await self._wait_while_stopped()
+        # The newer sagas have been dealt with, so this look needs no forecast of their undos.
         line = Forecaster().judge(saga, await _look_at(saga))
         status = self._status
         if line.prospect is not Prospect.UNDO or status.confirmation is None:
             return line
+
         job = InJob(id=status.id, requester=status.requester, selection=str(status.selection))
         why = Revoked(by=status.id, actor=status.confirmation.by, job=job)
         try:
@@ -270,14 +294,18 @@ class RevocationJob:
                 retry_policy=_UNTIL_DONE,
             )
         except ActivityError as error:
-            return Forecaster().judge(saga, [_failure_of(error)] * len(saga.steps))
+            # The report then shows each step as unavailable, for this reason.
+            failure = _failure_of(error)
+            return Forecaster().judge(saga, [failure for _ in saga.steps])
         return line.model_copy(update={"state": state})
 
     async def _wait_while_stopped(self) -> None:
         def is_continued() -> bool:
             return self._status.phase is not Phase.STOPPED
 
-        if not (is_continued() or await wait_until(is_continued, within=VALID_FOR, summary="stopped")):
+        if is_continued():
+            return
+        if not await wait_until(is_continued, within=VALID_FOR, summary="stopped"):
             raise ApplicationError("it was stopped, and not continued within a day")
 
     async def _in_slot(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -289,19 +317,22 @@ class RevocationJob:
 
 
 def _account(actor: str) -> str:
+    """The name in an actor such as ``operator:ada``. One person may act in several roles."""
     return actor.partition(":")[2]
 
 
 def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) -> Previewed:
-    seen = [*saga.steps, *(look for look in looks if isinstance(look, Outlook))]
-    # A later turn may build on an earlier one in ways that no argument shows.
-    thread = [mark(["thread", saga.thread])] if saga.thread else []
-    return Previewed(
-        saga=saga,
-        preview=preview,
-        changes=(*thread, *(each for part in seen for each in part.changes)),
-        uses=tuple(each for part in seen for each in part.uses),
-    )
+    """Add to a saga's preview the objects that it changes or uses, by its record and by what its tools have seen."""
+    changes: list[str] = []
+    uses: list[str] = []
+    if saga.thread:
+        # A later turn may build on an earlier one in ways that no argument shows. So the thread counts as an object.
+        changes.append(mark(["thread", saga.thread]))
+    outlooks = [look for look in looks if isinstance(look, Outlook)]
+    for source in (*saga.steps, *outlooks):
+        changes += source.changes
+        uses += source.uses
+    return Previewed(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
 async def _look_at(saga: ChosenSaga) -> list[Look]:
@@ -309,7 +340,9 @@ async def _look_at(saga: ChosenSaga) -> list[Look]:
 
 
 async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
+    """Ask a step's tool what its undo would find now. Return the reason as a text if the tool can't be asked."""
     if step.undo is None:
+        # The step is irreversible, so there is nothing to look at.
         return Outlook()
     is_own_queue = saga.task_queue == workflow.info().task_queue
     look = partial(
@@ -318,7 +351,7 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
         PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
         result_type=Outlook,
         summary=f"step {step.no} of {saga.id}",
-        # Only without a named queue does the look keep to the rate of its provider.
+        # An activity with a named queue would bypass the rate limit of its tool's provider.
         task_queue=None if is_own_queue else saga.task_queue,
         schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
         start_to_close_timeout=CALL_TIMEOUT,
@@ -331,6 +364,7 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
 
 
 def _failure_of(error: ActivityError) -> str:
+    """Say why a look or a revocation has failed, as the note of a step."""
     cause = error.cause
     if isinstance(cause, ActivityTimeout) and cause.type is TimeoutType.SCHEDULE_TO_START:
         return "no worker of its application is running"
@@ -366,7 +400,10 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
 async def _check_not_reused(saga_id: str, execution: str) -> None:
     """A revocation undoes the newest saga of an id. Raises ``NotRevocable`` unless that is the one that was chosen."""
     newest = await read_execution(activity.client(), saga_id)
-    if newest is None and (record := await read_closed(activity.client(), saga_id)):
-        newest = record.steps[0].call.execution
+    if newest is None:
+        # Temporal no longer has the saga's history, but its record may remain.
+        record = await read_closed(activity.client(), saga_id)
+        if record:
+            newest = record.steps[0].call.execution
     if newest != execution:
         raise NotRevocable(f"a later saga has the id {saga_id!r} too")

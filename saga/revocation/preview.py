@@ -7,6 +7,7 @@ sagas are judged in the order of their undos, and a ``Forecast`` keeps what the 
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from pydantic import Field
@@ -29,7 +30,7 @@ _AFTER_OTHERS = "it can only be checked once later steps on the same object are 
 
 
 class Prospect(StrEnum):
-    """What will become of a step.
+    """What a revocation will do to a step.
 
     Attributes:
         UNDO: It will be undone.
@@ -65,12 +66,12 @@ _OF_SAGA = (Prospect.CONFLICT, Prospect.UNAVAILABLE, Prospect.UNDO, Prospect.IRR
 
 
 class StepPreview(Frozen):
-    """What will become of one step.
+    """What a revocation will do to one step.
 
     Attributes:
         no: The step's number.
         call: Its tool and arguments, masked and cut.
-        prospect: What will become of it.
+        prospect: Whether it will be undone.
         note: How it will be undone, or why not.
         values: The values that will return; in a conflict, those that differ.
     """
@@ -107,9 +108,14 @@ class SagaPreview(Frozen):
 
     @property
     def prospect(self) -> Prospect:
-        """What will become of it. Only a saga with ``UNDO`` is revoked."""
-        of_steps = {Prospect.UNDO if step.prospect is Prospect.UNCHECKED else step.prospect for step in self.steps}
-        return next((prospect for prospect in _OF_SAGA if prospect in of_steps), Prospect.GONE)
+        """The prospect of the saga as a whole. Only a saga with ``UNDO`` is revoked."""
+        of_steps = {step.prospect for step in self.steps}
+        if Prospect.UNCHECKED in of_steps:
+            of_steps.add(Prospect.UNDO)
+        for prospect in _OF_SAGA:
+            if prospect in of_steps:
+                return prospect
+        return Prospect.GONE
 
     @property
     def outcome(self) -> str:
@@ -118,14 +124,16 @@ class SagaPreview(Frozen):
 
     @property
     def is_fine(self) -> bool:
-        """Whether nothing of it is left that could be undone, or will be after its revocation."""
+        """Whether no person has to look at the saga: all that can be undone is undone, or will be."""
         return self.outcome in FINE
 
     @property
     def deciding_steps(self) -> tuple[StepPreview, ...]:
-        """Its steps; or if it is left whole, only those that are the reason."""
-        is_left = self.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}
-        return tuple(step for step in self.steps if not is_left or step.prospect is self.prospect)
+        """The steps to show: all of them, or if the saga is left whole, only those that are the reason."""
+        prospect = self.prospect
+        if prospect not in {Prospect.CONFLICT, Prospect.UNAVAILABLE}:
+            return self.steps
+        return tuple(step for step in self.steps if step.prospect is prospect)
 
     def for_customer(self) -> "SagaPreview":
         """A copy without other people's values, and without the text of errors."""
@@ -184,59 +192,106 @@ Look = Outlook | str
 """What a step's tool has seen, or why it could not be asked."""
 
 
+@dataclass
+class _Undone:
+    """What some undos will have done: a ``Forecast`` in a form that can grow. ``touched`` is an ordered set."""
+
+    values: dict[str, str] = field(default_factory=dict[str, str])
+    touched: dict[str, None] = field(default_factory=dict[str, None])
+
+    def add_step(self, step: ChosenStep, look: Outlook) -> None:
+        for cell in look.cells:
+            self.values[cell.id] = cell.old
+        for mark in (*step.changes, *step.uses, *look.changes, *look.uses):
+            self.touched[mark] = None
+
+    def add_all(self, other: "_Undone") -> None:
+        self.values.update(other.values)
+        self.touched.update(other.touched)
+
+
 class Forecaster:
     """Judges sagas in the order of their undos."""
 
     def __init__(self, earlier: Forecast | None = None) -> None:
-        self._values = dict(earlier.values) if earlier else {}
-        self._touched = dict.fromkeys(earlier.touched if earlier else ())
+        earlier = earlier or Forecast()
+        self._newer_sagas = _Undone(dict(earlier.values), dict.fromkeys(earlier.touched))
 
     @property
     def forecast(self) -> Forecast:
-        """Its state, for the next page."""
-        values = [*self._values.items()][-_REMEMBERED:]
-        return Forecast(values=dict(values), touched=tuple(self._touched)[-_REMEMBERED:])
+        """What the sagas so far will have undone, for the next page. If that is too much, only its end is kept."""
+        values = list(self._newer_sagas.values.items())[-_REMEMBERED:]
+        touched = tuple(self._newer_sagas.touched)[-_REMEMBERED:]
+        return Forecast(values=dict(values), touched=touched)
 
     def judge(self, saga: ChosenSaga, looks: Sequence[Look]) -> SagaPreview:
         """Preview a saga, given a look at each of its steps. If it will be undone, later judgements assume that."""
-        values: dict[str, str] = {}
-        touched: dict[str, None] = {}
+        # This saga's undos are kept apart at first, because a conflict at any step means that none of them runs.
+        later_steps = _Undone()
         steps: list[StepPreview] = []
         for step, look in zip(saga.steps, looks, strict=True):
-            steps.append(self._judge_step(step, look, values, touched))
-            if isinstance(look, Outlook) and steps[-1].prospect in {Prospect.UNDO, Prospect.UNCHECKED}:
-                values |= {cell.id: cell.old for cell in look.cells}
-                touched |= dict.fromkeys((*step.changes, *step.uses, *look.changes, *look.uses))
+            judged = self._judge_step(step, look, later_steps)
+            steps.append(judged)
+            if isinstance(look, Outlook) and judged.prospect in {Prospect.UNDO, Prospect.UNCHECKED}:
+                later_steps.add_step(step, look)
+
         preview = SagaPreview(id=saga.id, user=saga.user, summary=saga.summary, money=saga.money, steps=tuple(steps))
         if preview.prospect is Prospect.UNDO:
-            self._values |= values
-            self._touched |= touched
+            self._newer_sagas.add_all(later_steps)
         return preview
 
-    def _judge_step(
-        self, step: ChosenStep, look: Look, values: dict[str, str], touched: dict[str, None]
-    ) -> StepPreview:
-        """``values`` and ``touched`` are those of the saga's own later steps."""
-
-        def preview(prospect: Prospect, note: str = "", shown: Sequence[Difference] = ()) -> StepPreview:
-            return StepPreview(no=step.no, call=step.call, prospect=prospect, note=note, values=(*shown[:_MOST_SHOWN],))
-
+    def _judge_step(self, step: ChosenStep, look: Look, later_steps: _Undone) -> StepPreview:
+        """Predict a step's undo, which runs after those of newer sagas and of its own saga's ``later_steps``."""
         if step.undo is None:
-            return preview(Prospect.IRREVERSIBLE)
+            return _preview(step, Prospect.IRREVERSIBLE)
         if isinstance(look, str):
-            return preview(Prospect.UNAVAILABLE, look)
-        found = {cell.id: values.get(cell.id) or self._values.get(cell.id) or cell.current for cell in look.cells}
-        stale = [cell for cell in look.cells if found[cell.id] != cell.old]
-        if of_others := [cell.shown for cell in stale if found[cell.id] != cell.ours]:
-            return preview(Prospect.CONFLICT, shown=of_others)
-        # An obstacle may be the work of a later step, and then goes away with it.
-        follows_another = any(mark in touched or mark in self._touched for mark in look.changes)
+            return _preview(step, Prospect.UNAVAILABLE, note=look)
+
+        # The value that the undo will find in each cell: what the undos before it leave there, or else today's.
+        found = {
+            cell.id: later_steps.values.get(cell.id) or self._newer_sagas.values.get(cell.id) or cell.current
+            for cell in look.cells
+        }
+        to_restore = [cell for cell in look.cells if found[cell.id] != cell.old]
+        changed_by_others = [cell.shown for cell in to_restore if found[cell.id] != cell.ours]
+        if changed_by_others:
+            return _preview(step, Prospect.CONFLICT, values=changed_by_others)
+
+        # An obstacle may be the work of a later step, and then goes away with that step's undo.
+        follows_another = any(mark in later_steps.touched or mark in self._newer_sagas.touched for mark in look.changes)
         if look.obstacle and not follows_another:
-            return preview(Prospect.CONFLICT, look.obstacle, look.differences)
-        if not look.has_looked or (follows_another and not look.is_gone and (look.obstacle or not look.cells)):
-            return preview(
-                Prospect.UNCHECKED, _AFTER_OTHERS if look.has_looked else _CANNOT_LOOK, [cell.shown for cell in stale]
-            )
-        is_gone = look.is_gone or (look.cells and not stale)
-        how = "" if look.cells else step.undo
-        return preview(Prospect.GONE) if is_gone else preview(Prospect.UNDO, how, [cell.shown for cell in stale])
+            return _preview(step, Prospect.CONFLICT, note=look.obstacle, values=look.differences)
+        return _judge_without_conflict(step, look, [cell.shown for cell in to_restore], follows_another=follows_another)
+
+
+def _judge_without_conflict(
+    step: ChosenStep, look: Outlook, to_restore: Sequence[Difference], *, follows_another: bool
+) -> StepPreview:
+    """Predict the undo of a step for which no conflict is known: it is unchecked, unnecessary, or will succeed.
+
+    Args:
+        step: The step.
+        look: What the step's tool sees now.
+        to_restore: The values that the undo will change.
+        follows_another: Whether another undo runs first, and affects an object that this one changes.
+    """
+    if not look.has_looked:
+        return _preview(step, Prospect.UNCHECKED, note=_CANNOT_LOOK, values=to_restore)
+    if look.is_gone:
+        return _preview(step, Prospect.GONE)
+
+    # The forecast knows what other undos leave in cells. It can't predict anything else that a tool looks at.
+    is_predictable = bool(look.cells) and not look.obstacle
+    if follows_another and not is_predictable:
+        return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS, values=to_restore)
+
+    if not look.cells:
+        # There are no values to show, so the note says what the undo does.
+        return _preview(step, Prospect.UNDO, note=step.undo or "")
+    if not to_restore:
+        return _preview(step, Prospect.GONE)
+    return _preview(step, Prospect.UNDO, values=to_restore)
+
+
+def _preview(step: ChosenStep, prospect: Prospect, *, note: str = "", values: Sequence[Difference] = ()) -> StepPreview:
+    return StepPreview(no=step.no, call=step.call, prospect=prospect, note=note, values=tuple(values[:_MOST_SHOWN]))

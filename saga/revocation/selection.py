@@ -7,7 +7,7 @@ later change, whichever began first.
 from datetime import datetime
 from typing import Self
 
-from pydantic import AwareDatetime, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import AwareDatetime, Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
 from temporalio import activity
 from temporalio.client import Client
 
@@ -71,11 +71,18 @@ class Selection(Filters):
 
     @model_serializer(mode="wrap")
     def _without_missing(self, serialize: SerializerFunctionWrapHandler) -> dict[str, object]:
+        """Omit the filters that were not given. Read back as None, they would fail ``_chooses_something``."""
         return {name: value for name, value in serialize(self).items() if value is not None}
 
     def __str__(self) -> str:
         given = self.model_dump(mode="json", exclude_defaults=True, exclude={"task_queue"})
-        return ", ".join(name if value is True else f"{name} {value}" for name, value in given.items() if value)
+        parts: list[str] = []
+        for name, value in given.items():
+            if value is True:
+                parts.append(name)
+            elif value:
+                parts.append(f"{name} {value}")
+        return ", ".join(parts)
 
     @property
     def scope(self) -> Principal:
@@ -129,13 +136,24 @@ async def resolved(client: Client, selection: Selection) -> Selection:
     """Turn ``after`` into a time. Raises ``NotRevocable`` if there is no such saga."""
     if selection.after is None:
         return selection
-    run = await describe_workflow(client, selection.after)
-    record = None if run else await read_closed(client, selection.after)
-    began: datetime | None = run.start_time if run else record and record.started
+    began = await _start_time(client, selection.after)
     if began is None:
         raise NotRevocable(f"saga {selection.after!r} does not exist, so nothing comes after it")
+
+    # ``since`` includes its own instant, and the named saga must not be chosen.
     since = began + datetime.resolution
-    return selection.model_copy(update={"since": max(since, selection.since or since)})
+    if selection.since is not None:
+        since = max(since, selection.since)
+    return selection.model_copy(update={"since": since})
+
+
+async def _start_time(client: Client, saga_id: str) -> datetime | None:
+    """When a saga began: by Temporal, or by its record once Temporal no longer has it. None if neither does."""
+    run = await describe_workflow(client, saga_id)
+    if run:
+        return run.start_time
+    record = await read_closed(client, saga_id)
+    return record.started if record else None
 
 
 @activity.defn(name=CHOOSE)
@@ -147,31 +165,42 @@ async def choose_sagas(selection: Selection, cursor: Cursor) -> Page:
 async def read_page(client: Client, selection: Selection, cursor: Cursor, *, limit: int) -> Page:
     """Read up to ``limit`` sagas. Raises ``AuditError`` if a record was edited."""
     places = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
+    if not places:
+        return Page(sagas=(), next=None)
+
     sagas: list[ChosenSaga] = []
     steps = 0
+    last_read = places[0]
     for place in places:
+        last_read = place
         if record := await read_closed(client, place.saga, place.execution):
             sagas.append(_chosen(client, record, place))
             steps += len(record.steps)
-        if steps >= _PAGE_STEPS or place is places[-1]:
-            is_last = place is places[-1] and len(places) < limit
-            return Page(sagas=tuple(sagas), next=None if is_last else Cursor(ended=place.ended, saga=place.saga))
-    return Page(sagas=(), next=None)
+        if steps >= _PAGE_STEPS:
+            break
+
+    # If the database has returned as many sagas as were requested, it may have more.
+    is_last_page = last_read is places[-1] and len(places) < limit
+    next_page = None if is_last_page else Cursor(ended=last_read.ended, saga=last_read.saga)
+    return Page(sagas=tuple(sagas), next=next_page)
 
 
 def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
+    """Reduce a saga's record to what a job needs: its steps that are in effect, and how each is undone."""
     tools = tools_of(client)
     in_effect = [step for step in reversed(record.steps) if step.in_effect]
     steps: list[ChosenStep] = []
     undoable: list[RecordedStep] = []
     for step in in_effect:
         tool = tools.find(step.tool)
-        # The worker of the saga's own queue may have a tool that this one lacks.
+        if tool is not None and tool.effect is Effect.IRREVERSIBLE:
+            steps.append(_chosen_step(step, undo=None))
+            continue
+        # An unknown tool counts as undoable: the worker of the saga's own queue may have a tool that this one lacks.
         undo = "" if tool is None else describe_undo(tool)
-        is_irreversible = tool is not None and tool.effect is Effect.IRREVERSIBLE
-        steps.append(_chosen_step(step, None if is_irreversible else undo))
-        if not is_irreversible:
-            undoable.append(step)
+        steps.append(_chosen_step(step, undo))
+        undoable.append(step)
+
     return ChosenSaga(
         id=record.id,
         execution=place.execution,
@@ -186,12 +215,15 @@ def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
 
 
 def _chosen_step(step: RecordedStep, undo: str | None) -> ChosenStep:
-    made = [*references_in([*ids_in(step.result, set())])][:_MOST_REFERENCES]
+    """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name."""
+    locked = [mark(["lock", name]) for name in step.call.locks]
+    returned_ids: list[JsonValue] = list(ids_in(step.result, set()))
+    created = list(references_in(returned_ids))[:_MOST_REFERENCES]
     return ChosenStep(
         no=step.no,
         tool=step.tool,
         call=truncated(f"{step.tool}({in_words(shown_fields(step.args))})", _CALL_BYTES),
         undo=undo,
-        changes=(*(mark(["lock", name]) for name in step.call.locks), *made),
+        changes=(*locked, *created),
         uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
     )

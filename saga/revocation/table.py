@@ -18,11 +18,13 @@ async def csv_lines(sagas: AsyncIterable[SagaPreview]) -> AsyncGenerator[str]:
         money = ", ".join(in_major_units(amount, currency) for currency, amount in saga.money.items())
         for step in saga.steps:
             values = "; ".join(map(str, step.values))
-            of_saga = (saga.id, saga.user or "", saga.outcome, money if step is saga.steps[0] else "")
+            is_first_row = step is saga.steps[0]
+            of_saga = (saga.id, saga.user or "", saga.outcome, money if is_first_row else "")
             yield _line((*of_saga, str(step.no), step.call, step.prospect, step.note, values))
 
 
 def _line(cells: Sequence[str]) -> str:
+    """Format one row. Its texts come from models and users, so no cell may be a formula for a spreadsheet."""
     text = io.StringIO()
     csv.writer(text).writerow(map(without_formulas, cells))
     return text.getvalue()
