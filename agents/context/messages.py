@@ -84,6 +84,11 @@ def is_notice(message: BaseMessage, notice: Notice) -> bool:
     return message.additional_kwargs.get(_NOTICE) == notice
 
 
+def is_any_notice(message: BaseMessage) -> bool:
+    """Return True if Countermand has written a message, and not the user or the model."""
+    return any(is_notice(message, notice) for notice in Notice)
+
+
 def as_json(messages: Sequence[AnyMessage]) -> tuple[JsonObject, ...]:
     """Convert a conversation to JSON's types, as the context cache keeps it."""
     return tuple(Messages.dump_python(list(messages), mode="json"))
@@ -229,7 +234,7 @@ def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
     return [
         place
         for place, message in enumerate(context)
-        if isinstance(message, HumanMessage) and not any(is_notice(message, notice) for notice in Notice)
+        if isinstance(message, HumanMessage) and not is_any_notice(message)
     ]
 
 
@@ -272,12 +277,12 @@ class Withdrawn(Frozen):
     remains: tuple[WithdrawnEffect, ...] = ()
 
 
-def edit_notices(withdrawn: Withdrawn, settlements: Sequence[AnyMessage]) -> list[AnyMessage]:
+def edit_notices(withdrawn: Withdrawn, late_notices: Sequence[AnyMessage]) -> list[AnyMessage]:
     """Return the messages that replace the turns which an edit has withdrawn.
 
-    They are the notices of late rollbacks (``settlements``), and a list of the effects that could not be undone.
+    They are the notices of rollbacks that ended after their turns, and a list of the effects that could not be undone.
     """
-    notices = [*settlements]
+    notices = [*late_notices]
     if withdrawn.remains:
         calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
         text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"

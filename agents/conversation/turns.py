@@ -37,7 +37,7 @@ from countermand.agents.turn.messages import (
     ThreadState,
     TurnInput,
     TurnResult,
-    describe_settlement,
+    describe_later_outcome,
     result_of_turn,
 )
 from countermand.agents.turn.relay import start_turn
@@ -87,7 +87,7 @@ class TurnSummary(Frozen):
     had_effects: bool = True
 
 
-class Settled(Frozen):
+class LateReports(Frozen):
     """The rollbacks that have ended after their turns, and the context to which their notices are added."""
 
     session: str
@@ -187,9 +187,9 @@ async def summary_of_turn(message_id: str) -> TurnSummary | None:
             return None
 
 
-async def add_settlements(settled: Settled) -> ContextRef | None:
+async def add_late_reports(late: LateReports) -> ContextRef | None:
     """Add notices of rollbacks to a conversation, from its workflow, and return the new context."""
-    return await _in_store("add_settlements", [settled], ContextRef | None)
+    return await _in_store("add_settlements", [late], ContextRef | None)
 
 
 async def _in_store(name: str, args: list[object], result_type: Any) -> Any:  # noqa: ANN401 - of that type
@@ -310,12 +310,12 @@ class ContextActivities:
         return await self.store.write(conversation.as_context())
 
     @activity.defn(name="add_settlements")
-    async def add_settlements(self, settled: Settled) -> ContextRef | None:
+    async def add_settlements(self, late: LateReports) -> ContextRef | None:
         """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
-        conversation = await self._read(settled.session, settled.tenant, settled.context)
+        conversation = await self._read(late.session, late.tenant, late.context)
         if conversation is None:
-            return settled.context
-        notices = [as_notice(AIMessage(describe_settlement(report)), Notice.SETTLEMENT) for report in settled.reports]
+            return late.context
+        notices = [as_notice(AIMessage(describe_later_outcome(report)), Notice.SETTLEMENT) for report in late.reports]
         return await self.store.write(conversation.adding(notices).as_context())
 
     async def _read(self, session: str, tenant: str, ref: ContextRef | None) -> _Conversation | None:
@@ -341,13 +341,13 @@ class ContextActivities:
             return None
 
         # Notices of late rollbacks are kept, because they may be about the sagas of messages before the edited one.
-        settlements = [
+        late_notices = [
             message
             for message in now.messages
             if is_notice(message, Notice.SETTLEMENT) and message not in before.messages
         ]
         asked_tools = {*now.carried.asked_tools, *(effect.tool for effect in edit.withdrawn.remains)}
-        notices = edit_notices(edit.withdrawn, settlements)
+        notices = edit_notices(edit.withdrawn, late_notices)
         # The messages go back, but the versions of a conversation keep rising.
         rewound = replace(before, version=now.version)
         return rewound.adding(notices, seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools)))

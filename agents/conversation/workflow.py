@@ -21,11 +21,11 @@ from temporalio.exceptions import ApplicationError, ChildWorkflowError, Workflow
 from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.conversation.state import Edit, Say, SessionInput, SessionStatus, TurnState, TurnTicket
 from countermand.agents.conversation.turns import (
+    LateReports,
     SessionTurn,
-    Settled,
     TurnRequest,
     TurnSummary,
-    add_settlements,
+    add_late_reports,
     after_reset,
     message_id_of,
     summary_of_turn,
@@ -111,7 +111,7 @@ class ChatSession:
         # An update that is still running when this run ends would fail for its client.
         await uninterrupted(workflow.wait_condition(workflow.all_handlers_finished))
         while self._late_reports:
-            await uninterrupted(self._add_settlements())
+            await uninterrupted(self._add_late_reports())
         if workflow.cancellation_reason() is not None:
             # The cancel may have arrived during the waits above, which ignore it.
             self._cancelled = True
@@ -127,7 +127,7 @@ class ChatSession:
         while self._ended_turns < last_turn and not self._cancelled and not self._needs_new_history():
             await workflow.wait_condition(self._can_proceed)
             if self._late_reports:
-                await self._add_settlements()
+                await self._add_late_reports()
             elif self._queue:
                 await self._run_turn(self._queue.popleft())
             else:
@@ -199,11 +199,11 @@ class ChatSession:
         """Add a notice to the conversation that says how the rollback of an earlier turn ended."""
         self._late_reports.append(report)
 
-    async def _add_settlements(self) -> None:
+    async def _add_late_reports(self) -> None:
         """Add notices of late rollbacks to the context. This runs between turns, so that no turn overwrites them."""
         reports = tuple(self._late_reports)
-        settled = Settled(session=self._id, tenant=self._start.tenant, context=self._context, reports=reports)
-        self._context = await add_settlements(settled)
+        late = LateReports(session=self._id, tenant=self._start.tenant, context=self._context, reports=reports)
+        self._context = await add_late_reports(late)
         # More reports may have arrived meanwhile.
         del self._late_reports[: len(reports)]
 

@@ -38,7 +38,7 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.context.messages import Notice, is_notice, split_words
+from countermand.agents.context.messages import is_any_notice, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.recording import script_of
 from countermand.saga.model.locks import ALREADY_DONE
@@ -293,6 +293,7 @@ class ScriptedModel(OfflineModel):
 
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        # Each earlier answer in the conversation has used up one step.
         no = sum(_is_scripted(message) for message in messages) + 1
         where = f"{self.source}, step {no}"
         if no > len(self.steps):
@@ -353,7 +354,7 @@ class ScriptedModel(OfflineModel):
 
 def _is_scripted(message: BaseMessage) -> bool:
     """Whether a message is an answer of the model, and not the report of a rollback."""
-    return isinstance(message, AIMessage) and not any(is_notice(message, notice) for notice in Notice)
+    return isinstance(message, AIMessage) and not is_any_notice(message)
 
 
 def _describe_last(messages: Sequence[BaseMessage]) -> str:

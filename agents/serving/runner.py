@@ -323,12 +323,13 @@ class _Run:
         error = await self._stream(graph_input)
 
         state = self._transaction.state
-        if self._served.is_lost or not isinstance(state, Finished) or not (state.paused or state.report):
+        saga_knows_outcome = isinstance(state, Finished) and (state.paused or state.report)
+        if self._served.is_lost or not saga_knows_outcome:
             # The saga has not heard of this error, as after an outage. Failing the activity lets another run try.
             raise error or CountermandError("the graph stopped without ending its saga")
-        if not state.paused:
-            return RunOutput(is_complete=error is None, seen=self._transaction.reads.state())
-        return await self._paused_output(error)
+        if isinstance(state, Finished) and state.paused:
+            return await self._paused_output(error)
+        return RunOutput(is_complete=error is None, seen=self._transaction.reads.state())
 
     def _may_skip_breakpoint(self) -> bool:
         """Whether the previous run may have stopped at a breakpoint, and no person has been asked about it yet."""

@@ -190,6 +190,7 @@ def summarize(
     for state in {line.state for line in lines}:
         sums_by_state[state] = _sums([line for line in lines if line.state is state])
 
+    close_times = [execution.close_time for execution in executions if execution.close_time]
     return SwarmReport(
         batch=batch_id,
         lines=tuple(lines),
@@ -198,7 +199,7 @@ def summarize(
         total=_sums(lines),
         failures=_failures((line.tool, line.cause) for line in lines if line.cause),
         began=min((execution.start_time for execution in executions), default=None),
-        ended=max((execution.close_time for execution in executions if execution.close_time), default=None),
+        ended=max(close_times, default=None),
     )
 
 

@@ -187,7 +187,9 @@ class Swarm:
         return self._started_in_run >= limit or workflow.info().is_continue_as_new_suggested()
 
     def _may_start(self) -> bool:
-        if self._paused or self._cancelled or self._is_run_full() or not self._has_waiting():
+        if self._paused or self._cancelled:
+            return False
+        if self._is_run_full() or not self._has_waiting():
             return False
         # A line that waits for a provider takes no slot.
         slots_in_use = sum(attempt.saga_id not in self._pending for attempt in self._running.values())

@@ -258,7 +258,7 @@ def _residuals(report: SagaReport) -> str:
     return "; ".join(residual.for_customer().message for residual in report.residuals)
 
 
-def describe_settlement(report: SagaReport) -> str:
+def describe_later_outcome(report: SagaReport) -> str:
     """Describe for the user how a rollback continued after its turn had ended."""
     return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
 

@@ -490,7 +490,7 @@ class Countermand:
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
         batch_id = await batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
         state = SwarmState(
-            batch=split_into_pages(batch_id, checked)[0],
+            batch=split_into_pages(batch_id, checked).ref,
             graph=served,
             model=chosen,
             principal=principal,

@@ -60,7 +60,7 @@ async def start(call: Call, upload: Upload) -> JsonValue:
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
     state = SwarmState(
-        batch=split_into_pages(batch_id, batch.lines)[0],
+        batch=split_into_pages(batch_id, batch.lines).ref,
         file=upload.name,
         model=chat.model,
         graph=chat.graph,

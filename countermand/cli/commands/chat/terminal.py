@@ -22,7 +22,7 @@ from countermand.agents.conversation.client import (
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.packs import Simulator, SimulatorState, pack_of
-from countermand.agents.turn.messages import TurnResult, describe_settlement
+from countermand.agents.turn.messages import TurnResult, describe_later_outcome
 from countermand.cli.commands.chat.display import (
     NOTHING_DONE,
     LiveSteps,
@@ -170,13 +170,13 @@ class Terminal:
         """Say how the rollbacks of earlier turns have ended."""
         kept = run_in(self._runner, read_report(self._talk.client, self._open)) if self._open else None
         if kept is not None and kept.state is not SagaState.OPEN and not self._as_json:
-            stdout().print(describe_settlement(kept), soft_wrap=True)
+            stdout().print(describe_later_outcome(kept), soft_wrap=True)
             self._show_residuals(kept)
         for earlier in [*self._rolling_back]:
             saga = run_in(self._runner, latest_report(self._talk.client, earlier))
             if saga.state is not SagaState.COMPENSATING:
                 self._rolling_back.remove(earlier)
-                stdout().print(describe_settlement(saga), soft_wrap=True)
+                stdout().print(describe_later_outcome(saga), soft_wrap=True)
                 self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
