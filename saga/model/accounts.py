@@ -1,4 +1,4 @@
-"""The accounts of users. One that an identity provider has signed in ends with a mark of that provider."""
+"""The accounts of users. If an identity provider has signed a user in, the account ends with that provider's mark."""
 
 import hashlib
 import re
@@ -8,7 +8,8 @@ _ISSUER_MARK = re.compile(r"\.oidc-[0-9a-f]{12}$")
 
 def issuer_mark(issuer: str) -> str:
     """What follows the name in the accounts of an OpenID Connect provider, such as ``.oidc-1a2b3c4d5e6f``."""
-    return f".oidc-{hashlib.sha256(issuer.rstrip('/').encode(errors='backslashreplace')).hexdigest()[:12]}"
+    normalized = issuer.rstrip("/").encode(errors="backslashreplace")
+    return f".oidc-{hashlib.sha256(normalized).hexdigest()[:12]}"
 
 
 def has_issuer(account: str) -> bool:

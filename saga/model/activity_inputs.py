@@ -53,7 +53,9 @@ _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending
 RESERVE_LIMIT = "reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit."""
 
-RUN_PLAN_SCRIPT, CONTINUE_SCRIPT, CHECK_ARGUMENTS = "run_plan_script", "continue_script", "check_script_arguments"
+RUN_PLAN_SCRIPT = "run_plan_script"
+CONTINUE_SCRIPT = "continue_script"
+CHECK_ARGUMENTS = "check_script_arguments"
 
 MAX_CALLS = 50
 """The maximum number of tool calls in one script."""
@@ -92,6 +94,7 @@ class CallFailure(Frozen):
     @property
     def partly_done(self) -> bool:
         """Whether the call may have had only part of its effect, so that a probe can't prove it complete."""
+        # With the kind ``limit``, the call was complete, and only its result could not be kept.
         return self.outcome is Outcome.UNKNOWN and self.kind is not CauseKind.LIMIT
 
 

@@ -15,4 +15,5 @@ def without_formulas(text: str) -> str:
     after any separator in the text.
     """
     text = _BEFORE_FORMULA.sub(r"\g<0>'", text)
+    # A spreadsheet may also take a cell that begins with a tab or a carriage return for a formula.
     return f"'{text}" if text.startswith(("\t", "\r")) else text

@@ -30,7 +30,9 @@ class Difference(Frozen):
     current: JsonValue = None
 
     def __str__(self) -> str:
-        old, ours, current = (json.dumps(value, ensure_ascii=False) for value in (self.old, self.ours, self.current))
+        old = json.dumps(self.old, ensure_ascii=False)
+        ours = json.dumps(self.ours, ensure_ascii=False)
+        current = json.dumps(self.current, ensure_ascii=False)
         return f"{self.name or 'the value'} was {old} before the call and {ours} after it, and is {current} now"
 
     def for_display(self) -> "Difference":
@@ -58,16 +60,14 @@ class Conflict(Frozen):
     @classmethod
     def of(cls, differences: Sequence[Difference], *, can_be_overwritten: bool = True) -> Self:
         """Build a conflict from differences with their whole values."""
-        found = json.dumps([[each.name, each.current] for each in differences], sort_keys=True)
+        current_values = json.dumps([[each.name, each.current] for each in differences], sort_keys=True)
+        fingerprint = hashlib.sha256(current_values.encode()).hexdigest()[:32] if can_be_overwritten else ""
         shown = tuple(each.for_display() for each in differences[:_MOST_SHOWN])
-        return cls(
-            differences=shown,
-            fingerprint=hashlib.sha256(found.encode()).hexdigest()[:32] if can_be_overwritten else "",
-        )
+        return cls(differences=shown, fingerprint=fingerprint)
 
     @property
     def names(self) -> str:
-        """Its fields, for a sentence."""
+        """The names of the fields in conflict, for use in a sentence."""
         return ", ".join(difference.name or "the value" for difference in self.differences)
 
 

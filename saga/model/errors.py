@@ -39,7 +39,8 @@ class CountermandError(Exception):
 
     @override
     def __reduce__(self) -> tuple[object, ...]:
-        # Checkpointers and task queues copy errors. By default, a copy calls the constructor with the error's text.
+        # Checkpointers and task queues copy errors. By default, a copy calls the constructor with the error's text,
+        # which does not fit the constructors of many subclasses.
         return _without_constructor, (type(self), self.args), vars(self)
 
 
@@ -106,7 +107,8 @@ class PresumedRefusal(ToolRefused):
 
     def __init__(self, message: str, *, busy: bool = False, retry_after: timedelta | None = None) -> None:
         super().__init__(message)
-        self.busy, self.retry_after = busy, retry_after
+        self.busy = busy
+        self.retry_after = retry_after
 
 
 class PartlyDone(ToolError):

@@ -17,9 +17,13 @@ T = TypeVar("T")
 def recorded_answer(question: str, *, answer: bool) -> bool:
     """Record ``answer`` in the workflow's history and return it; on replay, return the recorded answer instead.
 
-    A patch's marker records True, and no marker means False. Each question can be asked once.
+    This lets workflow code act on something that may differ in a replay. A patch's marker records True, and no marker
+    means False. Each question can be asked once.
     """
-    return (answer or workflow.unsafe.is_replaying()) and workflow.patched(question)
+    if not answer and not workflow.unsafe.is_replaying():
+        return False
+    # In a new run, ``patched`` writes the marker and returns True. In a replay, it returns whether the marker is there.
+    return workflow.patched(question)
 
 
 async def wait_until(condition: Callable[[], bool], *, within: timedelta, summary: str | None = None) -> bool:
@@ -45,6 +49,7 @@ async def uninterrupted(work: Awaitable[None]) -> None:
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
+            # The shield has kept the cancellation from the work. The waiter withdraws it, and waits again.
             waiter = asyncio.current_task()
             if waiter is not None:
                 waiter.uncancel()
@@ -66,11 +71,12 @@ async def despite_late_heartbeats(execute: Callable[..., Awaitable[T]]) -> T:
     except ActivityError as error:
         if not missed_heartbeat(error) or workflow.cancellation_reason() is not None:
             raise
+    # Every attempt may have missed its heartbeat only because the worker is slow, so it now gets more time.
     return await execute(heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT)
 
 
 async def cancel_workflow(workflow_id: str, reason: str) -> None:
-    """Request the cancellation of another workflow, from within a workflow; does nothing if that one has closed."""
+    """From within a workflow, request the cancellation of another workflow. Does nothing if the other has closed."""
     try:
         await workflow.get_external_workflow_handle(workflow_id).cancel(reason=reason)
     except FailureError:

@@ -38,19 +38,20 @@ def require_detector() -> None:
 
 
 def find_keys(text: str) -> Iterator[tuple[int, int]]:
-    """Yield the start and the end of each key; they may overlap. Without the extra, it finds none."""
+    """Yield the start and the end of each key; they may overlap. Without the extra, no key is found."""
     if len(text) < _SHORTEST_KEY:
         return
     for pattern in _patterns():
         position = 0
         while position < len(text):
-            # Some patterns take quadratic time, so they search in short windows that overlap.
+            # Some patterns take quadratic time, so they search in short windows. These overlap by a key's length.
             found = pattern.search(text, position, position + 3 * _LONGEST_KEY)
             if found is None:
                 position += 2 * _LONGEST_KEY
                 continue
-            start, position = _whole_key(found)
-            yield start, position
+            start, end = _whole_key(found)
+            yield start, end
+            position = end
 
 
 def _whole_key(found: re.Match[str]) -> tuple[int, int]:
@@ -75,4 +76,7 @@ def _patterns() -> list[re.Pattern[str]]:
         for detector in get_mapping_from_secret_type_to_class().values()
         if issubclass(detector, RegexBasedDetector) and detector.__name__ not in _NOT_USED
     ]
-    return [pattern for detector in detectors for pattern in cast("list[re.Pattern[str]]", detector.denylist)]
+    patterns: list[re.Pattern[str]] = []
+    for detector in detectors:
+        patterns += cast("list[re.Pattern[str]]", detector.denylist)
+    return patterns

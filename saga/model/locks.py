@@ -34,35 +34,55 @@ ALREADY_DONE = "\n\nThis was already done by an earlier call, and was not repeat
 def lock_names(templates: Iterable[str], args: JsonObject) -> tuple[str, ...]:
     """Fill lock templates from a call's arguments, and return the sorted names.
 
-    A list gives one name per item, a missing or null argument none. Each template stops at ``MAX_LOCKS + 1`` names.
+    ``"sku:{items.sku}"`` with ``{"items": [{"sku": "a"}, {"sku": "b"}]}`` gives ``sku:a`` and ``sku:b``. A missing or
+    null argument gives no name. Each template stops at ``MAX_LOCKS + 1`` names, which shows that there are too many.
     """
     names: set[str] = set()
     for template in templates:
-        parts = [
-            dict.fromkeys(_values(args, part.split("."))) if index % 2 else [part]
-            for index, part in enumerate(FIELD.split(template))
-        ]
-        names.update(_shortened("".join(name)) for name in islice(product(*parts), MAX_LOCKS + 1))
+        combinations = product(*_choices_for_parts(template, args))
+        for parts in islice(combinations, MAX_LOCKS + 1):
+            names.add(_shortened("".join(parts)))
     return tuple(sorted(names))
 
 
-def _values(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
+def _choices_for_parts(template: str, args: JsonObject) -> list[list[str]]:
+    """Split a template into parts, and list the texts that each part can have: a literal's own, or a field's values."""
+    choices: list[list[str]] = []
+    for index, part in enumerate(FIELD.split(template)):
+        # The split alternates between literal text and the paths in braces.
+        is_field = index % 2 == 1
+        if is_field:
+            distinct_values = dict.fromkeys(_values_at(args, part.split(".")))
+            choices.append(list(distinct_values))
+        else:
+            choices.append([part])
+    return choices
+
+
+def _values_at(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
+    """Yield the values at a path of field names, through all items of any list on the way."""
     if isinstance(value, list):
         for item in value:
-            yield from _values(item, path)
+            yield from _values_at(item, path)
     elif isinstance(value, dict):
-        # Without a field, a mapping such as quantities by item stands for its keys.
-        yield from _values(value.get(path[0]), path[1:]) if path else value
+        if path:
+            yield from _values_at(value.get(path[0]), path[1:])
+        else:
+            # A mapping, such as quantities by item, stands for its keys.
+            yield from value.keys()
     elif value is not None and not path:
         yield lock_text(value)
 
 
 def lock_text(value: str | float) -> str:
     """Format a value for a lock name, so that 1, 1.0 and "1" give the same text."""
-    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    if isinstance(value, float) and value.is_integer():
+        return str(int(value))
+    return str(value)
 
 
 def _shortened(name: str) -> str:
+    """Cut a long name, and end it with a digest of the whole name so that different names stay different."""
     if len(name) <= _MAX_LENGTH:
         return name
     return f"{name[:80]}…{sha256(name.encode(errors='replace')).hexdigest()[:32]}"
@@ -80,12 +100,21 @@ class Wait(NamedTuple):
 
 
 def loses_deadlock(wait: Wait, waits: Iterable[Wait]) -> bool:
-    """Return True if ``wait`` is the newest wait in a deadlock cycle, and so is the one that must give up."""
+    """Return True if ``wait`` is the newest wait in a deadlock cycle, and so is the one that must give up.
+
+    Say A waits for B, and later B waits for A. Only older waits are followed, so B finds the cycle, and A does not.
+    """
     older = [other for other in waits if other < wait]
+
+    # The sagas that this wait depends on, directly or through other waits.
     reached = set(wait.waits_for)
-    while further := {saga for other in older if other.saga_id in reached for saga in other.waits_for} - reached:
-        reached |= further
-    return wait.saga_id in reached
+    while True:
+        size_before = len(reached)
+        for other in older:
+            if other.saga_id in reached:
+                reached.update(other.waits_for)
+        if len(reached) == size_before:
+            return wait.saga_id in reached
 
 
 # ``once_per``: a business action is a tool plus the values of some of its arguments. It takes effect only once.

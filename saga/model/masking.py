@@ -1,5 +1,13 @@
 """Detects and masks secrets and personal data: in texts, in URLs, and in the models of a tool.
 
+Histories, logs and recorded files keep what users and providers wrote. So "my card is 4242 4242 4242 4242" is kept as
+"my card is [card number left out]". How much is masked depends on where a text goes:
+
+``masked``           a user's text: card numbers, keys of known formats, and values after a name such as ``password=``
+``masked_refusal``   a provider's error: also the secrets in this process's environment variables
+``masked_for_log``   a log line: also card tokens and e-mail addresses
+``masked_for_file``  a file for a repository: whatever may be a secret, such as any token or cookie
+
 Third parties choose these texts, so each function takes linear time. A pattern that may scan far must either succeed
 there, or be unable to start again within what it has scanned. ``make fuzz`` checks that.
 """
@@ -38,49 +46,72 @@ _SECRET_FIELDS = frozenset(
     }
 )
 
-# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN, of a
-# hexadecimal id such as a saga's, or of a UUID (RFC 9562).
-_NO_CARD = (
-    r"\b[A-Z]{2}\d\d(?: \d{4})+"
-    r"|\b(?=\d*[a-f])[0-9a-f]{32,}\b"
-    r"|(?<!\d)[0-9a-f]{8}-[0-9a-f]{4}-[1-8][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}\b"
-)
-_NUMBERS = re.compile(rf"(?P<no_card>{_NO_CARD})|\d(?:[ \u00a0-]?\d){{13,}}")
+# Card numbers.
+
+_IBAN = r"\b[A-Z]{2}\d\d(?: \d{4})+"
+_HEXADECIMAL_ID = r"\b(?=\d*[a-f])[0-9a-f]{32,}\b"
+_UUID = r"(?<!\d)[0-9a-f]{8}-[0-9a-f]{4}-[1-8][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}\b"
+
+_NUMBERS = re.compile(rf"(?P<no_card>{_IBAN}|{_HEXADECIMAL_ID}|{_UUID})|\d(?:[ \u00a0-]?\d){{13,}}")
+"""Consecutive numbers with enough digits for a card. ``no_card`` matches ids first, to skip their digits."""
+
 _GROUP = re.compile(r"\d+")
-# ISO/IEC 7812: 14 to 19 digits with a payment network's prefix.
+
 _CARD = re.compile(r"(?:[3-6]\d|2[2-7])\d{12,17}")
-_CARD_GROUPS = ((4, 4, 4, 4, 3), (4, 4, 4, 4), (4, 6, 5), (4, 6, 4), *((length,) for length in range(14, 20)))
-"""How a card number must be grouped to be recognized among other numbers."""
+"""ISO/IEC 7812: 14 to 19 digits with a payment network's prefix."""
+
+_CARD_GROUPS = ((4, 4, 4, 4, 3), (4, 4, 4, 4), (4, 6, 5), (4, 6, 4), (14,), (15,), (16,), (17,), (18,), (19,))
+"""How a card number's digits must be grouped to be recognized among other numbers."""
+
+# Secrets that are recognized by their format.
+
 _SECRET = re.compile(
+    # A private key, even if the text was cut off before its end.
     r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY(?: BLOCK)?-----.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY(?: BLOCK)?-----|\Z)"
+    # The keys of Stripe, OpenAI and Anthropic.
     r"|\b(?:sk|rk|pk)[-_](?:live_|test_|proj-|ant-)?[A-Za-z0-9_-]{16,}"
+    # Webhook secrets, and the tokens of GitHub, GitLab and Slack.
     r"|\b(?:whsec|gh[pousr]|github_pat|glpat|xox[abprs])[-_][A-Za-z0-9_-]{16,}"
+    # The keys of AWS, Google, npm and Hugging Face.
     r"|\bAKIA[A-Z0-9]{16}\b|\bAIza[A-Za-z0-9_-]{35}|\b(?:npm|hf)_[A-Za-z0-9]{34,}"
     # A URL's user and password. The password may have a slash, unless it then looks like a port and a path.
     r"""|(?<=://)[^\s/:@\[]*+:(?:[^\s/]+|(?!\d+/)(?:(?!://)[^\s"'])+)(?=@)""",
     re.DOTALL,
 )
-# It also matches a header alone, so that the search continues after that word.
+
 _JWT = re.compile(r"\beyJ[A-Za-z0-9_-]{8,}+(?P<claims>\.[A-Za-z0-9_-]{8,}+\.[A-Za-z0-9_-]*)?")
+"""A JSON Web Token. A header without ``claims`` matches too, so that the search need not scan that word again."""
+
 _BEARER = re.compile(r"(?i)\b(bearer |authorization\W{1,4}(?:basic|token|api-?key|negotiate) )[A-Za-z0-9._~+/=-]{8,}")
+
+# Secrets that are recognized by the name before them.
+
 _NAME = (
     r"(?i:pass(?:word|wd|phrase)|secret|cv[cv]|(?:api|access|private|secret)[ _-]?key"
     r"|(?:api|access|auth|refresh|session|security)[ _-]?token)"
 )
 _ENDS_WITH_NAME = re.compile(rf"{_NAME}$")
 
-# JSON within JSON has backslashes before its quotes.
-_QUOTE = r"""\\{0,3}["']"""
-_NOT_MASKED = rf"(?!(?:{_QUOTE})?\[(?:secret|card number) left out)"
-# A text that was cut off has no closing quote.
-_QUOTED = rf"(?P<quote>{_QUOTE})(?!(?P=quote))(?:\\.|[^\\\n])+?(?=(?P=quote)|\\?(?m:$))"
-_WITHOUT_VALUE = rf"\g<name>\g<quote>{SECRET}"
+_NAME_IN_QUERY = r"[?&;](?i:token|pwd|sig|(?:x-amz-|x-goog-)?signature)"
+"""Names that count only as the parameters of a URL or a connection string."""
 
-# As in a URL's query, a connection string, a header or JSON.
+_QUOTE = r"""\\{0,3}["']"""
+"""A quote. JSON within JSON has backslashes before its quotes."""
+
+_NOT_MASKED = rf"(?!(?:{_QUOTE})?\[(?:secret|card number) left out)"
+"""Skips a value that is a placeholder already, so that masking a text twice changes nothing."""
+
+_QUOTED = rf"(?P<quote>{_QUOTE})(?!(?P=quote))(?:\\.|[^\\\n])+?(?=(?P=quote)|\\?(?m:$))"
+"""A value from its opening quote up to its closing quote, or to the end of the line if the text was cut off."""
+
 _NAMED = re.compile(
-    rf"(?P<name>(?:{_NAME}|[?&;](?i:token|pwd|sig|(?:x-amz-|x-goog-)?signature))(?:{_QUOTE})? ?[=:] ?)"
+    rf"(?P<name>(?:{_NAME}|{_NAME_IN_QUERY})(?:{_QUOTE})? ?[=:] ?)"
     rf"""{_NOT_MASKED}(?:{_QUOTED}|(?!{_QUOTE})[^\s"'&;,]+)"""
 )
+"""A secret's name and its value, as in a URL's query, a connection string, a header or JSON."""
+
+_WITHOUT_VALUE = rf"\g<name>\g<quote>{SECRET}"
+
 _CARD_TOKEN = re.compile(r"\b(?:tok|pm)_[A-Za-z0-9_]+")
 _ADDRESS = re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+")
 _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
@@ -100,7 +131,7 @@ def masked(text: str) -> str:
 
 
 def masked_json(value: JsonValue, name: str = "") -> JsonValue:
-    """Mask all texts in a value, and the fields that have a secret's name."""
+    """Mask all texts in a value, and the fields that have a secret's name. ``name`` is the value's own field."""
     return _masked_json(value, is_secret=bool(_ENDS_WITH_NAME.search(name)))
 
 
@@ -122,49 +153,111 @@ Masked = Annotated[str, AfterValidator(masked)]
 
 def masked_refusal(text: str, environment: Mapping[str, str] = os.environ) -> str:
     """Like ``masked``; also masks the secrets in environment variables, which a provider may repeat."""
-    return masked(_without(_secrets_in(environment), text))
+    text = _without_secrets(text, _secrets_in(environment))
+    return masked(text)
 
 
 def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:
     """Mask a text for logs and unexpected errors: like ``masked_refusal``, plus card tokens and addresses."""
-    return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked_refusal(text, environment)))
+    text = masked_refusal(text, environment)
+    text = _CARD_TOKEN.sub(SECRET, text)
+    return _ADDRESS.sub(ADDRESS, text)
 
 
 def _secrets_in(environment: Mapping[str, str]) -> list[str]:
     return [value for name, value in environment.items() if _NAMES_A_SECRET.search(name) and len(value) >= _MIN_SECRET]
 
 
-def _without(secrets: Iterable[str], text: str) -> str:
+def _without_secrets(text: str, secrets: Iterable[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, SECRET)
     return text
+
+
+def _without_cards(match: re.Match[str]) -> str:
+    """Return a match of ``_NUMBERS`` with its card numbers masked."""
+    text = match[0]
+    if match["no_card"]:
+        return text
+    groups = [*_GROUP.finditer(text)]
+    if _is_card(groups):
+        return CARD_NUMBER
+
+    # A card may be next to other numbers, as in "4242 4242 4242 4242 12/28". So a card is looked for at each group.
+    lengths = tuple(len(group[0]) for group in groups)
+    cards: list[tuple[int, int]] = []
+    first = 0
+    while first < len(groups):
+        card = _card_at(first, groups, lengths)
+        if card:
+            cards.append((card[0].start(), card[-1].end()))
+            first += len(card)
+        else:
+            first += 1
+    return _replaced(text, cards, CARD_NUMBER)
+
+
+def _card_at(first: int, groups: Sequence[re.Match[str]], lengths: tuple[int, ...]) -> Sequence[re.Match[str]]:
+    """Return the groups of digits that form a card number from the index ``first`` on; empty if none do."""
+    for grouping in _CARD_GROUPS:
+        end = first + len(grouping)
+        if lengths[first:end] == grouping and _is_card(groups[first:end]):
+            return groups[first:end]
+    return ()
+
+
+def _is_card(groups: Sequence[re.Match[str]]) -> bool:
+    """Whether these groups of digits have a card's prefix and length, and pass the Luhn check."""
+    number = "".join(group[0] for group in groups)
+    if not _CARD.fullmatch(number):
+        return False
+
+    # Luhn: double every second digit from the right, and add up the digits of all results.
+    total = 0
+    for place, digit in enumerate(reversed(number)):
+        value = 2 * int(digit) if place % 2 else int(digit)
+        total += value // 10 + value % 10
+    return total % 10 == 0
 
 
 # The addresses of databases and servers, as errors show them.
 
 _SCHEME = re.compile(r"[\w+.:-]*://")
 _PARAMETER = re.compile(r"(?<![\w%])(?P<name>[\w%]++)\s*+=")
-# The last three hold a whole connection string.
+# The parameters odbc, dsn and conninfo hold a whole connection string.
 _SECRET_PARAMETER = re.compile(r"(?i)pass|pwd|secret|token|key|sig|auth|credential|odbc|dsn|conninfo")
 
 
 def without_password(url: str) -> str:
     """Return a URL or a connection string with its credentials hidden.
 
-    It may be invalid, so nothing shows where a password ends. This hides all up to the last ``@``, and all after the
-    name of a secret parameter.
+    ``postgresql://ada:hunter2@db/x`` becomes ``postgresql://…@db/x``. The URL may be invalid, so nothing shows where a
+    password ends. This hides everything up to the last ``@``, and everything after the name of a secret parameter.
     """
-    scheme = found[0] if (found := _SCHEME.match(url)) else ""
+    found_scheme = _SCHEME.match(url)
+    scheme = found_scheme[0] if found_scheme else ""
     rest = url.removeprefix(scheme)
-    secrets = (found for found in _PARAMETER.finditer(rest) if _SECRET_PARAMETER.search(unquote(found["name"])))
-    if secret := next(secrets, None):
-        if "@" in rest[secret.end() :]:
+
+    if parameter := _first_secret_parameter(rest):
+        if "@" in rest[parameter.end() :]:
             # The parameter may be a part of the user's password, or the "@" a part of the parameter.
             return f"{scheme}…"
-        rest = f"{rest[: secret.end()]}…"
+        rest = f"{rest[: parameter.end()]}…"
+
     user, at, host = rest.rpartition("@")
-    has_credentials = ":" in user or (scheme and not user.startswith("/"))
-    return f"{scheme}…@{host}" if at and has_credentials else scheme + rest
+    has_password = ":" in user
+    # A user alone may be a token. But in ``sqlite:////home/ada@work/audit.db``, the "@" is a part of a path.
+    may_be_token = bool(scheme) and not user.startswith("/")
+    if at and (has_password or may_be_token):
+        return f"{scheme}…@{host}"
+    return scheme + rest
+
+
+def _first_secret_parameter(text: str) -> re.Match[str] | None:
+    for parameter in _PARAMETER.finditer(text):
+        if _SECRET_PARAMETER.search(unquote(parameter["name"])):
+            return parameter
+    return None
 
 
 # Files that people commit. A secret there is published for good, so whatever may be one is masked.
@@ -176,10 +269,13 @@ _POSSIBLE_NAME = (
     r"|(?<![a-z])(?:pass|pwd?|pin|otp|auth|sessionid)))"
 )
 _ENDS_WITH_POSSIBLE_NAME = re.compile(rf"{_POSSIBLE_NAME}$")
-# Not "authorization", which in a payment is an object with ids and amounts.
+
+# A *container* is an object or a list in which every text is masked, such as "credentials" or "cookies".
+# "authorization" is none: in a payment, that is an object with ids and amounts.
 _CONTAINER = rf"(?:(?:{_NAME}|(?i:token|cookie|credential|(?:recovery|backup)[_-]?code))[sS]?|(?<![a-z])(?i:auth))"
 _ENDS_WITH_CONTAINER = re.compile(rf"{_CONTAINER}$")
 _LABEL = re.compile(r"[\w.-]{1,80}")
+"""A text that is short and plain enough to be the name of another value."""
 
 _VALUE_FIELD = rf"(?:{_QUOTE})?(?i:value)(?:{_QUOTE})?\s*+[=:]\s*+"
 _OTHER_FIELD = rf"{_QUOTE}[\w-]++{_QUOTE} ?:"
@@ -190,18 +286,26 @@ _AFTER_NAME = (
     r"|>(?=[^<>]*+</)"  # <name>value</name>
 )
 _OPTION = rf"(?<![\w-])--[\w-]{{0,30}}?{_POSSIBLE_NAME} (?!-)|(?<!\S)(?:-u|--user) (?=[^\s:]*+:)"
+"""A command's option before its secret: ``--db-password VALUE``, or curl's ``-u USER:PASSWORD``."""
+
 _NAMED_IN_FILE = re.compile(
     rf"(?P<name>(?:{_POSSIBLE_NAME}(?:{_AFTER_NAME})|[?&](?:key|code)=|{_OPTION})(?:b(?={_QUOTE}))?+)"
     rf"""{_NOT_MASKED}(?:{_QUOTED}|[^\s"'\\&;,<>{{}}\[\]]+)"""
 )
+"""Like ``_NAMED``, for more names and notations. A ``b`` before the quote is that of Python's bytes."""
+
 # These headers have several words: a scheme and its parameters, or a list of cookies.
 _HEADER = re.compile(r"""(?i)((?:authorization|cookie): *+)(?:="[^"\n]*+"|[^\n"'\\])++""")
 _USER_OF_URL = re.compile(r"""(?<=://)[^\s/@"']++(?=@)""")
+
 _OPENING = re.compile(rf"{_CONTAINER}(?:{_QUOTE})? ?[=:] ?\w{{0,40}}[\[{{(](?!secret left out|card number left out)")
+"""A container's name, up to its opening bracket: ``"credentials": {``, or ``auth=Basic(``."""
+
 _BRACKET_OR_TEXT = re.compile(
     rf"(?P<opens>[\[{{(])|(?P<closes>[\]}})])"
     rf"|(?P<quote>{_QUOTE})(?P<text>(?:\\.|[^\\\n])*?)(?:(?P=quote)|\\?(?m:$))(?P<is_name> ?:)?"
 )
+"""The next token within a container: a bracket, or a quoted text. A text before a colon ``is_name``, not a value."""
 
 
 def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
@@ -214,7 +318,11 @@ def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
 
 
 class _FileMask:
-    """Masks the parts of one value. ``in_container`` is true below a name such as ``credentials``."""
+    """Masks the parts of one value.
+
+    Two flags are passed down. ``is_secret``: the value's own name is a secret's, as in ``{"pin": 1234}``.
+    ``in_container``: the value is anywhere below a name such as ``credentials``, where every text is masked.
+    """
 
     def __init__(self, known_secrets: Sequence[str]) -> None:
         self._known_secrets = known_secrets
@@ -233,26 +341,29 @@ class _FileMask:
             case str():
                 return SECRET if is_secret or in_container else self._text(value)
             case int() if is_secret and not isinstance(value, bool):
+                # A placeholder text would change the value's type.
                 return 0
             case _:
                 return value
 
     def _object(self, fields: Mapping[str, JsonValue], *, in_container: bool) -> JsonValue:
-        # As in {"name": "Authorization", "value": ...}.
-        labels = (item for name, item in fields.items() if name.lower().endswith(("name", "key", "header")))
-        has_secret_value = any(map(_labels_a_secret, labels))
+        # One field may name the secret in another, as in {"name": "Authorization", "value": ...}.
+        labels = [item for name, item in fields.items() if name.lower().endswith(("name", "key", "header"))]
+        has_secret_label = any(map(_labels_a_secret, labels))
+
         result: dict[str, JsonValue] = {}
         for name, item in fields.items():
-            is_that_value = has_secret_value and name.lower().endswith(("value", "values"))
-            shown = self._text(name)
-            if shown in result:
-                shown = f"{shown} {len(result)}"
-            result[shown] = self.field(name, item, in_container=in_container or is_that_value)
+            # A key may be a secret itself. Two masked keys would be equal, so the later one gets a number.
+            masked_name = self._text(name)
+            if masked_name in result:
+                masked_name = f"{masked_name} {len(result)}"
+            is_labelled_value = has_secret_label and name.lower().endswith(("value", "values"))
+            result[masked_name] = self.field(name, item, in_container=in_container or is_labelled_value)
         return result
 
     def _array(self, items: Sequence[JsonValue], *, is_secret: bool, in_container: bool) -> JsonValue:
         result: list[JsonValue] = []
-        # As in ["x-api-key", ...] and ["--password", ...].
+        # An item may name the secret that follows it, as in ["x-api-key", ...] and ["--password", ...].
         follows_label = False
         for item in items:
             result.append(self._value(item, is_secret=is_secret or follows_label, in_container=in_container))
@@ -260,10 +371,11 @@ class _FileMask:
         return result
 
     def _text(self, text: str) -> str:
-        text = _without(self._known_secrets, text)
+        text = _without_secrets(text, self._known_secrets)
         text = _without_containers(text)
         text = _HEADER.sub(rf"\1{SECRET}", text)
-        text = _USER_OF_URL.sub(SECRET, masked(text))
+        text = masked(text)
+        text = _USER_OF_URL.sub(SECRET, text)
         text = _NAMED_IN_FILE.sub(_WITHOUT_VALUE, text)
         return without_keys(text)
 
@@ -274,7 +386,10 @@ def without_keys(text: str) -> str:
 
 
 def _labels_a_secret(value: JsonValue) -> bool:
-    return isinstance(value, str) and bool(_LABEL.fullmatch(value) and _ENDS_WITH_POSSIBLE_NAME.search(value))
+    """Whether a value is the name of a secret, such as ``"x-api-key"`` or ``"--password"``."""
+    if not isinstance(value, str) or not _LABEL.fullmatch(value):
+        return False
+    return bool(_ENDS_WITH_POSSIBLE_NAME.search(value))
 
 
 def _without_containers(text: str) -> str:
@@ -282,23 +397,38 @@ def _without_containers(text: str) -> str:
     values: list[tuple[int, int]] = []
     position = 0
     while opening := _OPENING.search(text, position):
-        position = opening.end()
-        depth = 1
-        while depth and (part := _BRACKET_OR_TEXT.search(text, position)):
-            position = part.end()
-            if part["opens"]:
-                depth += 1
-            elif part["closes"]:
-                depth -= 1
-            elif part["text"] and not part["is_name"]:
-                values.append(part.span("text"))
-        if depth:
+        end, quoted = _scan_container(text, opening.end())
+        values += quoted
+        if end is None:
+            # The scan has covered the rest of the text. Scanning it again for each opening would take quadratic time.
             break
+        position = end
     return _replaced(text, values, SECRET)
 
 
+def _scan_container(text: str, position: int) -> tuple[int | None, list[tuple[int, int]]]:
+    """Scan from just after an opening bracket to the bracket that closes it.
+
+    Returns:
+        The position after that bracket, or None if it is missing; and the span of each quoted value on the way.
+    """
+    values: list[tuple[int, int]] = []
+    depth = 1
+    while token := _BRACKET_OR_TEXT.search(text, position):
+        position = token.end()
+        if token["opens"]:
+            depth += 1
+        elif token["closes"]:
+            depth -= 1
+            if depth == 0:
+                return position, values
+        elif token["text"] and not token["is_name"]:
+            values.append(token.span("text"))
+    return None, values
+
+
 def _replaced(text: str, spans: Iterable[tuple[int, int]], mask: str) -> str:
-    """Replace parts of a text. Parts that overlap get one mask."""
+    """Replace parts of a text, each given by its start and its end. Parts that overlap get one mask."""
     pieces: list[str] = []
     position = 0
     for start, end in sorted(spans):
@@ -332,51 +462,34 @@ def _is_not_silenced(record: logging.LogRecord) -> bool:
 @lru_cache(maxsize=256)
 def secret_field(model: type[BaseModel]) -> str | None:
     """The first field, at any depth, that is secret by type (``SecretStr``) or by name; None if there is none."""
-    return _secret_in(model.model_json_schema())
+    return _first_secret_field(model.model_json_schema())
 
 
-def _without_cards(match: re.Match[str]) -> str:
-    text = match[0]
-    if match["no_card"]:
-        return text
-    groups = [*_GROUP.finditer(text)]
-    if _is_card(groups):
-        return CARD_NUMBER
-    lengths = tuple(len(group[0]) for group in groups)
-    cards: list[tuple[int, int]] = []
-    next_free = 0
-    for first, group in enumerate(groups):
-        if first < next_free:
-            continue
-        for grouping in _CARD_GROUPS:
-            end = first + len(grouping)
-            if lengths[first:end] == grouping and _is_card(groups[first:end]):
-                cards.append((group.start(), groups[end - 1].end()))
-                next_free = end
-                break
-    return _replaced(text, cards, CARD_NUMBER)
-
-
-def _is_card(groups: Sequence[re.Match[str]]) -> bool:
-    number = "".join(group[0] for group in groups)
-    if not _CARD.fullmatch(number):
-        return False
-    digits = [*map(int, number)]
-    # Luhn: double every second digit from the right, and add up the digits of each result.
-    doubled = (sum(divmod(2 * digit, 10)) for digit in digits[-2::-2])
-    return (sum(digits[-1::-2]) + sum(doubled)) % 10 == 0
-
-
-def _secret_in(schema: JsonValue) -> str | None:
-    if isinstance(schema, list):
-        return next((secret for item in schema if (secret := _secret_in(item))), None)
-    if not isinstance(schema, dict):
+def _first_secret_field(schema: JsonValue) -> str | None:
+    """Search a JSON schema, and then the schemas nested in it, for the name of a secret property."""
+    if isinstance(schema, dict):
+        name = _secret_property(schema.get("properties"))
+        if name is not None:
+            return name
+        nested = schema.values()
+    elif isinstance(schema, list):
+        nested = schema
+    else:
         return None
-    fields = schema.get("properties")
-    for name, field in fields.items() if isinstance(fields, dict) else ():
+
+    for part in nested:
+        if name := _first_secret_field(part):
+            return name
+    return None
+
+
+def _secret_property(properties: JsonValue) -> str | None:
+    if not isinstance(properties, dict):
+        return None
+    for name, field in properties.items():
         if name.lower() in _SECRET_FIELDS or _is_secret(field):
             return name
-    return next((secret for part in schema.values() if (secret := _secret_in(part))), None)
+    return None
 
 
 def _is_secret(field: JsonValue) -> bool:

@@ -1,4 +1,9 @@
-"""What a tool sees when it looks at the effect of a committed call, before anything is undone."""
+"""What a tool sees when it looks at the effect of a committed call, before anything is undone.
+
+The preview of a revocation uses this. Say a call changed a ticket's status from "open" to "closed", and a person has
+since set it to "archived". The call's ``Cell`` has a digest of each of the three values. ``current`` differs from
+``ours``, so the preview can show that the undo would meet a conflict.
+"""
 
 import hashlib
 import json
@@ -71,8 +76,17 @@ def mark(value: JsonValue) -> str:
 
 def references_in(value: JsonValue) -> Iterator[str]:
     """Marks of the numbers and short texts in a value. Any of them may be the id of an object."""
-    if isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from references_in(item)
-    elif isinstance(value, int | str) and not isinstance(value, bool) and len(str(value)) <= _LONGEST_REFERENCE:
-        yield mark(["id", str(value)])
+    match value:
+        case dict():
+            for item in value.values():
+                yield from references_in(item)
+        case list():
+            for item in value:
+                yield from references_in(item)
+        case bool():
+            pass
+        case int() | str() if len(str(value)) <= _LONGEST_REFERENCE:
+            # As a text, so that 17 and "17" refer to the same object.
+            yield mark(["id", str(value)])
+        case _:
+            pass

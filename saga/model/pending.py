@@ -43,15 +43,20 @@ class Pending(Frozen):
 
     def of_step(self, tool: str, call: StepContext, now: datetime, earlier: PendingStep | None) -> PendingStep:
         """Build the ``PendingStep`` for this answer, keeping ``earlier``'s deadline if key and reference match."""
-        if earlier is not None and (earlier.key, earlier.reference) == (call.key, self.reference):
-            return earlier.model_copy(update={"message": self.message, "url": self.url} if self.message else {})
-        left = self.deadline if isinstance(self.deadline, timedelta) else self.deadline - now
+        if earlier is not None and earlier.key == call.key and earlier.reference == self.reference:
+            # The same request is still pending. If each check could move its deadline, the wait would never end.
+            if not self.message:
+                return earlier.model_copy()
+            return earlier.model_copy(update={"message": self.message, "url": self.url})
+
+        time_left = self.deadline if isinstance(self.deadline, timedelta) else self.deadline - now
+        time_left = max(timedelta(), min(time_left, _LONGEST_WAIT))
         return PendingStep(
             step_no=call.step_no,
             tool=tool,
             key=call.key,
             undo=call.key != call.step_key,
-            deadline=now + max(timedelta(), min(left, _LONGEST_WAIT)),
+            deadline=now + time_left,
             **self.model_dump(exclude={"deadline"}),
         )
 
@@ -111,23 +116,29 @@ class Completion(Frozen):
     def _check(self) -> Self:
         if not step_of(self).execution:
             raise ValueError(f"{self.key!r} is not the whole key of a step: 'countermand saga show' lists it")
-        if (self.result is not None) != (self.status == "done" and not self.undo):
+        has_result = self.result is not None
+        needs_result = self.status == "done" and not self.undo
+        if has_result != needs_result:
             raise ValueError("a call that is done needs its result; the other statuses and undos take no result")
         if problem := violation([self.key, self.reason, self.reference]):
             raise ValueError(problem)
-        if EXACT_VALUE in (self.result or {}) or json_bytes(self.result) > LARGEST_MAX_BYTES:
+        # That field names Python types to rebuild, which a report from outside must not choose.
+        has_exact_value = EXACT_VALUE in (self.result or {})
+        if has_exact_value or json_bytes(self.result) > LARGEST_MAX_BYTES:
             raise ValueError(f"a result has at most {LARGEST_MAX_BYTES:,} bytes, and no field {EXACT_VALUE}")
         return self
 
     @property
     def undo(self) -> bool:
-        """Whether it is about the step's undo."""
+        """Whether the completion is about the step's undo."""
         return self.key != str(step_of(self))
 
     @property
     def failure(self) -> str:
-        """Why it failed; empty unless it did."""
-        return (self.reason or "the provider reports that it failed") if self.status == "failed" else ""
+        """Why the call or the undo failed; empty unless it did."""
+        if self.status != "failed":
+            return ""
+        return self.reason or "the provider reports that it failed"
 
     def signed_content(self) -> bytes:
         """Return the bytes to sign: the canonical JSON of all fields except the signature."""
@@ -142,6 +153,11 @@ class Delivery(Frozen):
 
 
 def step_of(completion: Completion) -> StepKey:
-    """The step that a completion is about."""
-    keys = filter(None, map(parse_key, (completion.key, completion.key.rpartition(":undo")[0])))
-    return next((key for key in keys if key.execution), StepKey("", "", 0))
+    """The step that a completion is about; a key with empty parts if the completion names no step in full."""
+    # The key of an undo is its step's key, followed by ":undo" and possibly more.
+    without_undo = completion.key.rpartition(":undo")[0]
+    for candidate in (completion.key, without_undo):
+        key = parse_key(candidate)
+        if key and key.execution:
+            return key
+    return StepKey("", "", 0)

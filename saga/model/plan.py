@@ -1,6 +1,7 @@
 """A fixed plan: its steps, and how their arguments are filled and checked."""
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import chain
 
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
@@ -48,7 +49,8 @@ class Plan(Frozen):
     def irreversible_steps(self, tools: Mapping[str, AnyTool]) -> int:
         """Count the plan's steps whose tool is irreversible."""
         irreversible = {name for name, tool in tools.items() if tool.effect is Effect.IRREVERSIBLE}
-        return sum(step.tool in irreversible for group in self.groups() for step in group)
+        steps = chain.from_iterable(self.groups())
+        return sum(step.tool in irreversible for step in steps)
 
     def groups(self) -> list[tuple[PlannedStep, ...]]:
         """The steps as groups; the groups run one after the other."""
@@ -60,7 +62,8 @@ class InvalidArguments(SagaFailed):
 
     def __init__(self, tool: AnyTool, given: JsonObject, problem: str) -> None:
         super().__init__(Cause(kind=CauseKind.INVALID, message=f"the plan's call of {tool.name}: {problem}"))
-        self.tool, self.given = tool, given
+        self.tool = tool
+        self.given = given
 
 
 def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObject]) -> BaseModel:
@@ -74,7 +77,8 @@ def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObje
         if isinstance(source, list):
             filled[name] = [results.get(no, {})[field] for no, field in source]
         else:
-            filled[name] = results.get(source[0], {})[source[1]]
+            no, field = source
+            filled[name] = results.get(no, {})[field]
     validate_args(tool, filled)
     return tool.args.model_validate(filled)
 
@@ -85,9 +89,11 @@ def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Colle
         tool.args.model_validate(args)
     except ValidationError as error:
         for problem in error.errors():
-            if not problem["loc"] or problem["loc"][0] not in filled_later:
-                where = ".".join(str(part) for part in problem["loc"]) or "arguments"
-                raise InvalidArguments(tool, args, f"{where}: {problem['msg']}") from error
+            path = problem["loc"]
+            if path and path[0] in filled_later:
+                continue
+            where = ".".join(map(str, path)) or "arguments"
+            raise InvalidArguments(tool, args, f"{where}: {problem['msg']}") from error
 
 
 def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> None:
@@ -96,27 +102,44 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> No
     Raises:
         SagaFailed: The message names the step's tool, the field and the reason.
     """
-    before: list[AnyTool] = []
+    earlier: list[AnyTool] = []
     for group in groups:
         for step, tool in group:
-            pivot = next((other for other in before if other.effect is Effect.IRREVERSIBLE and not other.outbox), None)
-            if pivot is not None and tool.effect is Effect.COMPENSABLE:
-                raise invalid_plan(
-                    f"the plan calls {tool.name} after {pivot.name}, which can't be undone: put {pivot.name} last"
-                )
-            for source in step.results.values():
-                for step_no, name in source if isinstance(source, list) else [source]:
-                    if not 1 <= step_no <= len(before) or name not in _result_fields(before[step_no - 1]):
-                        raise invalid_plan(
-                            f"the plan's call of {tool.name} takes {name!r} from step {step_no}, which is not an "
-                            "earlier step with that field in its result"
-                        )
+            _check_not_after_pivot(tool, earlier)
+            _check_result_sources(step, tool, earlier)
             validate_args(tool, step.args, filled_later=step.results)
-        before += [tool for _, tool in group]
+        # The steps of a group run in parallel, so they count as earlier only for the next group.
+        earlier += [tool for _, tool in group]
+
+
+def _check_not_after_pivot(tool: AnyTool, earlier: Sequence[AnyTool]) -> None:
+    """Refuse a compensable step after an irreversible step. If it failed, the saga could not be rolled back."""
+    if tool.effect is not Effect.COMPENSABLE:
+        return
+    for other in earlier:
+        # A call in the outbox is made only at the commit, wherever it is in the plan.
+        if other.effect is Effect.IRREVERSIBLE and not other.outbox:
+            raise invalid_plan(
+                f"the plan calls {tool.name} after {other.name}, which can't be undone: put {other.name} last"
+            )
+
+
+def _check_result_sources(step: PlannedStep, tool: AnyTool, earlier: Sequence[AnyTool]) -> None:
+    """Refuse a step that takes an argument from a result that no earlier step has."""
+    for source in step.results.values():
+        references = source if isinstance(source, list) else [source]
+        for step_no, name in references:
+            is_earlier_step = 1 <= step_no <= len(earlier)
+            if not is_earlier_step or name not in _result_fields(earlier[step_no - 1]):
+                raise invalid_plan(
+                    f"the plan's call of {tool.name} takes {name!r} from step {step_no}, which is not an "
+                    "earlier step with that field in its result"
+                )
 
 
 def _result_fields(tool: AnyTool) -> set[str]:
     if tool.outbox:
+        # A queued call has no result until the commit.
         return set()
     return {*tool.result.model_fields, *tool.result.model_computed_fields}
 

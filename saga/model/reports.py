@@ -144,7 +144,9 @@ class Cause(Frozen):
     def uncovered(self) -> str:
         """A sentence that names the ``undeclared`` tools; empty if there are none."""
         names = ", ".join(self.undeclared)
-        return names and f"These tools ran outside the transaction, so anything that they changed remains: {names}."
+        if not names:
+            return ""
+        return f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
     def for_customer(self, saga_id: str) -> "Cause":
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
@@ -391,18 +393,19 @@ class SagaReport(Frozen):
     def for_customer(self) -> "SagaReport":
         """The report without the text of any exception."""
         residuals = tuple(residual.for_customer() for residual in self.residuals)
-        return self.model_copy(
-            update={"cause": self.cause and self.cause.for_customer(self.id), "residuals": residuals}
-        )
+        cause = self.cause.for_customer(self.id) if self.cause else None
+        return self.model_copy(update={"cause": cause, "residuals": residuals})
 
 
 def undid_nothing(report: SagaReport) -> bool:
     """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
-    return report.state is SagaState.COMPENSATED and bool(report.cause and report.cause.kind is CauseKind.NO_EFFECT)
+    had_no_effect = report.cause is not None and report.cause.kind is CauseKind.NO_EFFECT
+    return report.state is SagaState.COMPENSATED and had_no_effect
 
 
 def only_watches(report: SagaReport) -> bool:
     """Whether a rollback has nothing to do for now but to watch for late requests."""
+    # A step that is ``waiting`` only waits for a later step, so it has nothing to do either.
     statuses = {residual.status for residual in report.residuals} - {ResidualStatus.WAITING}
     return report.state is SagaState.COMPENSATING and statuses == {ResidualStatus.WATCHING}
 
@@ -419,11 +422,11 @@ def keeps_calls(report: SagaReport) -> bool:
 
 def can_go_forward(report: SagaReport) -> bool:
     """Return True if a saga's run can resume: it stopped after its pivot, with no call in doubt and no undo begun."""
-    return (
-        report.state is SagaState.NEEDS_ATTENTION
-        and report.cause is not None
-        and not report.cause.kept
-        and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED}
-        and all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
-        and all(step.compensation is Compensation.NONE for step in report.steps)
-    )
+    if report.state is not SagaState.NEEDS_ATTENTION or report.cause is None:
+        return False
+    was_ended_by_others = report.cause.kind in {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED}
+    if report.cause.kept or was_ended_by_others:
+        return False
+    all_effects_are_certain = all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
+    no_undo_has_begun = all(step.compensation is Compensation.NONE for step in report.steps)
+    return all_effects_are_certain and no_undo_has_begun

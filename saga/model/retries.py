@@ -37,7 +37,11 @@ LOCK_TIMEOUT = timedelta(seconds=30)
 
 def parse_retry_after(header: str) -> timedelta | None:
     """The delay in a ``Retry-After`` header (RFC 9110), at most a minute; None unless it is given in seconds."""
-    return timedelta(seconds=min(int(header[:9]), 60)) if header.isdecimal() else None
+    if not header.isdecimal():
+        return None
+    # Python refuses to parse an integer with thousands of digits.
+    seconds = int(header[:9])
+    return timedelta(seconds=min(seconds, 60))
 
 
 RETRY_ACTIVITY = "RetryActivity"

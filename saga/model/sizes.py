@@ -31,7 +31,8 @@ IN_FLIGHT_BYTES = 2_000_000
 MAX_STEPS = 500
 """The most steps of a saga: each has a row in its report, and in the inputs of recovery and of residuals."""
 
-HISTORY_BYTES, HISTORY_EVENTS = 15_000_000, 15_000
+HISTORY_BYTES = 15_000_000
+HISTORY_EVENTS = 15_000
 """The history size from which a saga takes no further step. The server terminates a workflow at 50 MB or 51,200 events;
 undoing all steps adds at most as much as running them did, and twice as much if an undo is repeated."""
 

@@ -19,8 +19,8 @@ from countermand.saga.model.types import Effect, Frozen, Principal, Probed, Snap
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
 ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 
-_KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
-_FENCE = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
+_ADVISE_KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
+_ADVISE_FENCING = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,12 +125,13 @@ class Tool(Generic[ArgsT, ResultT]):
 
     @property
     def first_name(self) -> str:
-        """The name under which it was first released. Its ``once_per`` actions keep that name."""
+        """The name under which the tool was first released. Its ``once_per`` actions keep that name."""
         return self.formerly[0] if self.formerly else self.name
 
     def under_former_name(self, name: str) -> Self:
         """A copy for the steps that were recorded under one of its former names."""
         undo_name = self.undo_name
+        # An undo that is named after its tool, as ``<tool>.<name>``, was recorded under the tool's former name too.
         if undo_name and undo_name.startswith(f"{self.name}."):
             undo_name = name + undo_name.removeprefix(self.name)
         return replace(self, name=name, undo_name=undo_name)
@@ -173,7 +174,8 @@ class Tool(Generic[ArgsT, ResultT]):
     @property
     def on_failure(self) -> OnFailure:
         """What the saga does when the call's last attempt has failed."""
-        return self.execution.on_failure or ("continue" if self.effect is Effect.READ else "rollback")
+        default = "continue" if self.effect is Effect.READ else "rollback"
+        return self.execution.on_failure or default
 
     @property
     def money_fields(self) -> list[str]:
@@ -206,21 +208,27 @@ class Guarantee(Frozen):
 
     @override
     def __str__(self) -> str:
-        return f"{self.level}: {self.meaning}" + (f". To raise it: {self.to_raise}" if self.to_raise else "")
+        summary = f"{self.level}: {self.meaning}"
+        return f"{summary}. To raise it: {self.to_raise}" if self.to_raise else summary
 
 
 def guarantee_of(tool: AnyTool) -> Guarantee:
     """The guarantee that follows from what a tool declares."""
     if tool.effect is Effect.READ:
         return Guarantee(level="read", meaning="it has no effect")
-    call = f"an unanswered call is {'retried, then' if tool.repeatable else 'not retried, but'}"
+
+    opening = "an unanswered call is retried, then" if tool.repeatable else "an unanswered call is not retried, but"
     window = f"{tool.late_window.total_seconds():g} s"
     if tool.fenced:
-        return Guarantee(level="fenced", meaning=f"{call} undone for good")
-    if tool.undo and (tool.undoes_by_key or tool.probe):
-        meaning = f"{call} undone if it landed, and watched for {window}"
-        return Guarantee(level="checked", meaning=meaning, to_raise=_FENCE if tool.undoes_by_key else _KEY)
+        return Guarantee(level="fenced", meaning=f"{opening} undone for good")
+
+    can_find_effect = tool.undoes_by_key or tool.probe
+    if tool.undo and can_find_effect:
+        meaning = f"{opening} undone if it landed, and watched for {window}"
+        to_raise = _ADVISE_FENCING if tool.undoes_by_key else _ADVISE_KEY
+        return Guarantee(level="checked", meaning=meaning, to_raise=to_raise)
     if tool.probe:
-        return Guarantee(level="checked", meaning=f"{call} looked for during {window}; it can't be undone")
-    to_raise = f"pass probe=; or {_KEY}" if tool.undo else "pass probe="
-    return Guarantee(level="manual", meaning=f"{call} left in doubt, for a person to decide", to_raise=to_raise)
+        return Guarantee(level="checked", meaning=f"{opening} looked for during {window}; it can't be undone")
+
+    to_raise = f"pass probe=; or {_ADVISE_KEY}" if tool.undo else "pass probe="
+    return Guarantee(level="manual", meaning=f"{opening} left in doubt, for a person to decide", to_raise=to_raise)

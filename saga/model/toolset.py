@@ -15,7 +15,10 @@ from countermand.saga.model.tool import AnyTool, Declared, Tool
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
 _entered: ContextVar[tuple[Lifespan, ...]] = ContextVar("lifespans", default=())
+"""The lifespans that the current code is running inside."""
+
 _with_lifespan = WeakValueDictionary[int, AnyTool]()
+"""The tools of all toolsets that have a lifespan, by their ``id()``."""
 
 _TOOLS = "__countermand_tools"
 
@@ -62,7 +65,7 @@ class Toolset(Mapping[str, AnyTool]):
             _with_lifespan.update({id(tool): tool for tool in self.values()})
         self._renamed = _by_former_name(self._tools)
         for tool in self.values():
-            # Both are types of activities: the undo would run the other tool.
+            # The names of tools and of undos are both activity types, so this undo would run the other tool.
             if tool.undo_name in self._tools:
                 raise ToolDeclarationError(
                     f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
@@ -74,12 +77,17 @@ class Toolset(Mapping[str, AnyTool]):
             self._finders += member._finders  # noqa: SLF001
             for declared in member.declared:
                 self._add(declared)
-        elif not isinstance(getattr(member, "declaration", None), Tool):
+            return
+
+        if not isinstance(getattr(member, "declaration", None), Tool):
             raise ToolDeclarationError(f"{member!r:.80} is not a tool: use @compensable, @irreversible or @read_only")
-        elif self._tools.setdefault(name := member.declaration.name, member.declaration) is not member.declaration:
-            raise ToolDeclarationError(f"two different tools are named {name!r}: rename one, or leave it out")
-        else:
-            self._declared.setdefault(name, member)
+        tool = member.declaration
+        # The very same tool may be given twice, for example through two toolsets.
+        if tool.name not in self._tools:
+            self._tools[tool.name] = tool
+            self._declared[tool.name] = member
+        elif self._tools[tool.name] is not tool:
+            raise ToolDeclarationError(f"two different tools are named {tool.name!r}: rename one, or leave it out")
 
     @property
     def declared(self) -> list[Any]:
@@ -105,7 +113,10 @@ class Toolset(Mapping[str, AnyTool]):
         """Return the tool with this name or former name, or None."""
         if tool := self._tools.get(name) or self._renamed.get(name):
             return tool
-        return next((tool for find in self._finders if (tool := find(name))), None)
+        for find_recorded in self._finders:
+            if tool := find_recorded(name):
+                return tool
+        return None
 
     @asynccontextmanager
     async def connected(self) -> AsyncGenerator[None]:
@@ -131,6 +142,7 @@ class Toolset(Mapping[str, AnyTool]):
 
 
 def _by_former_name(tools: Mapping[str, AnyTool]) -> dict[str, AnyTool]:
+    """Return a copy of each renamed tool for each of its former names. Raises ``ToolDeclarationError``."""
     renamed: dict[str, AnyTool] = {}
     for tool in tools.values():
         for name in tool.formerly:
@@ -171,7 +183,9 @@ def served_tools() -> Toolset:
     """
     if not workflow.in_workflow():
         return tools_of(activity.client())
-    return cast("Toolset", workflow.extern_functions().get(_TOOLS, Toolset)())  # pyright: ignore[reportUnknownMemberType] - the SDK's bare Callable
+    # ``ToolsetInterceptor`` has put a function there. Without it, the default ``Toolset`` makes an empty toolset.
+    get_tools = workflow.extern_functions().get(_TOOLS, Toolset)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType] - the SDK's bare Callable
+    return cast("Toolset", get_tools())
 
 
 def why_not_served(tool: AnyTool) -> str | None:

@@ -24,9 +24,13 @@ JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
 
 
 def _as_text(text: str) -> str:
-    # Masking megabytes would stall a workflow. Spaces replace the tail, so that ``truncated`` still reports its size.
-    head, rest = text[: 2 * TEXT_BYTES], text[2 * TEXT_BYTES :]
-    return truncated(masked(head) + " " * len(rest.encode("utf-8", "surrogatepass")))
+    """Mask a text and truncate it. Only its beginning is masked, because masking megabytes would stall a workflow."""
+    # Twice as much is masked as is kept, so that a secret which crosses the cut is still recognized.
+    head = text[: 2 * TEXT_BYTES]
+    tail = text[2 * TEXT_BYTES :]
+    # Spaces replace the unmasked tail, so that ``truncated`` still reports the text's size.
+    padding = " " * len(tail.encode("utf-8", "surrogatepass"))
+    return truncated(masked(head) + padding)
 
 
 Text = Annotated[str, AfterValidator(_as_text)]

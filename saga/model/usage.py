@@ -48,10 +48,14 @@ class Usage(Frozen):
     cost: ModelCost | None = None
 
     def __str__(self) -> str:
-        cached = f" ({self.cached_tokens:,} cached)" if self.cached_tokens else ""
-        tokens = f", {self.input_tokens:,} tokens in{cached}, {self.output_tokens:,} out" if self.input_tokens else ""
-        cost = f", {self.cost}" if self.cost else ""
-        return f"{self.requests} requests{tokens}{cost}"
+        parts = [f"{self.requests} requests"]
+        if self.input_tokens:
+            cached = f" ({self.cached_tokens:,} cached)" if self.cached_tokens else ""
+            parts.append(f"{self.input_tokens:,} tokens in{cached}")
+            parts.append(f"{self.output_tokens:,} out")
+        if self.cost:
+            parts.append(str(self.cost))
+        return ", ".join(parts)
 
     def plus(self, more: Self) -> Self:
         """The sum of both."""
@@ -72,7 +76,8 @@ class Usage(Frozen):
 def measure_usage(model: str, usage: Usage) -> None:
     """Add a model call to the metrics of the current activity or workflow."""
     meter = workflow.metric_meter() if workflow.in_workflow() else activity.metric_meter()
-    meter = meter.with_additional_attributes({"model": model.partition("?")[0]})
+    name_without_options = model.partition("?")[0]
+    meter = meter.with_additional_attributes({"model": name_without_options})
     tokens = meter.create_counter("countermand_model_tokens", "Tokens of model calls, by model and direction.")
     tokens.add(usage.input_tokens, {"direction": "input"})
     tokens.add(usage.output_tokens, {"direction": "output"})
@@ -102,11 +107,9 @@ class Used(Frozen):
 
     def plus(self, more: Self) -> Self:
         """The sum of both."""
-        none = Decimal()
-        money = {
-            currency: self.money.get(currency, none) + more.money.get(currency, none)
-            for currency in {**self.money, **more.money}
-        }
+        zero = Decimal()
+        currencies = dict.fromkeys([*self.money, *more.money])
+        money = {currency: self.money.get(currency, zero) + more.money.get(currency, zero) for currency in currencies}
         return self.model_copy(update={"tokens": self.tokens + more.tokens, "money": money})
 
 
@@ -122,8 +125,12 @@ class Budget(Frozen):
     money: Money | None = None
 
     def __str__(self) -> str:
-        tokens = [] if self.tokens is None else [f"{self.tokens:,} tokens"]
-        return " or ".join([*tokens, *([] if self.money is None else [str(self.money)])])
+        limits: list[str] = []
+        if self.tokens is not None:
+            limits.append(f"{self.tokens:,} tokens")
+        if self.money is not None:
+            limits.append(str(self.money))
+        return " or ".join(limits)
 
     def is_used_up(self, used: Used) -> bool:
         """Whether the tokens or the money are used up."""

@@ -1,10 +1,17 @@
-"""A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have."""
+"""A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have.
+
+An undo may run days after its call, in another process and a later release, with only this JSON to work from. So a
+value must load back as it was stored. Say a release renames a result's field ``ref`` to ``reference``, with a default:
+the stored ``{"ref": "A1"}`` may still load, and the undo would get the wrong booking. ``load_recorded`` raises instead.
+
+The module also has the canonical JSON from which digests and signatures are made.
+"""
 
 import json
 import math
 import re
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from json.encoder import encode_basestring
 from operator import methodcaller
 from typing import TypeVar
@@ -37,7 +44,8 @@ _EXPONENT = 1e21
 _UTF_16 = methodcaller("encode", "utf-16-be")
 """The order of names in RFC 8785."""
 
-_SMALLEST, _LARGEST = 1e-4, 1e16
+_SMALLEST = 1e-4
+_LARGEST = 1e16
 """Between these, Python writes a number without an exponent, and with the same digits as RFC 8785."""
 
 _MAX_SHOWN = 40
@@ -47,7 +55,8 @@ _MAX_FIELDS = 8
 def dump_args(args: BaseModel) -> JsonObject:
     """Dump arguments to JSON, without unset fields that are None: many providers read null as "clear this field"."""
     complete = args.model_dump(mode="json", by_alias=False, round_trip=True)
-    _drop_omitted(complete, args.model_dump(mode="json", by_alias=False, round_trip=True, exclude_unset=True))
+    given = args.model_dump(mode="json", by_alias=False, round_trip=True, exclude_unset=True)
+    _drop_omitted(complete, given)
     return complete
 
 
@@ -60,29 +69,53 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
 def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
     """Load a value that an earlier release may have stored. Raises ``ValueError`` if data would be lost or changed."""
     loaded = load(model, stored)
-    # Only a round trip leaves out the computed fields, whose values may depend on the time.
-    shown, given = (loaded.model_dump(mode="json", by_alias=False, round_trip=exact) for exact in (False, True))
-    if changed := difference(stored, shown, values=False) or difference(stored, given, values=True):
+    with_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=False)
+    without_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=True)
+
+    # A computed field must still exist. Its value is not compared, because it may depend on the time.
+    if lost := difference(stored, with_computed, values=False):
+        raise ValueError(lost)
+    if changed := difference(stored, without_computed, values=True):
         raise ValueError(changed)
     return loaded
 
 
 def difference(stored: JsonValue, read: JsonValue, path: str = "", *, values: bool) -> str:
-    """Describe the first stored field that ``read`` lacks or, with ``values``, has changed; empty if there is none."""
-    compare = partial(difference, values=values)
+    """Describe the first difference between a value as it was stored and as it is read now; empty if there is none.
+
+    Without ``values``, only a stored field that ``read`` lacks is a difference. With ``values``, only a changed value
+    is. A field that only ``read`` has is never a difference, so a release may add fields.
+    """
     match stored, read:
         case dict(), dict():
-            if not values and (lost := [name for name in stored if name not in read]):
-                return f"the recorded {path}{lost[0]} is no longer read"
-            changes = (compare(stored[name], read[name], f"{path}{name}.") for name in stored if name in read)
-            return next((change for change in changes if change), "")
+            return _difference_of_objects(stored, read, path, values=values)
         case list(), list() if len(stored) == len(read):
-            # A set is written in another order by each process.
-            pairs = zip(stored, read, strict=True)
-            moved = (item for item, same in pairs if compare(item, same))
-            return _changed(path) if any(all(compare(item, other) for other in read) for item in moved) else ""
+            return "" if _has_each_item(stored, read, values=values) else _changed(path)
         case _:
             return _changed(path) if values and stored != read else ""
+
+
+def _difference_of_objects(stored: JsonObject, read: JsonObject, path: str, *, values: bool) -> str:
+    lost = [name for name in stored if name not in read]
+    if lost and not values:
+        return f"the recorded {path}{lost[0]} is no longer read"
+    for name, value in stored.items():
+        if name not in read:
+            continue
+        if found := difference(value, read[name], f"{path}{name}.", values=values):
+            return found
+    return ""
+
+
+def _has_each_item(stored: list[JsonValue], read: list[JsonValue], *, values: bool) -> bool:
+    """Whether each stored item is read, at any position. Each process writes a set in another order."""
+    for item, at_same_position in zip(stored, read, strict=True):
+        # The same position is tried first, or a list in its usual order would take quadratic time.
+        if not difference(item, at_same_position, values=values):
+            continue
+        if all(difference(item, other, values=values) for other in read):
+            return False
+    return True
 
 
 def _changed(path: str) -> str:
@@ -93,9 +126,13 @@ def check_result(result: BaseModel, stored: JsonObject) -> None:
     """Raise ``ValueError`` if a result changes when loaded from ``stored``, so that its undo would get other values."""
     model = type(result)
     loaded = load(model, stored)
-    lossy = any(field.exclude for field in model.model_fields.values())
-    # An untyped field may get a list for a tuple, which is the same JSON.
-    if loaded != result and (lossy or loaded.model_dump(mode="json", by_alias=False) != stored):
+    if loaded == result:
+        return
+
+    # An untyped field may get a list for a tuple. That is harmless, since it is the same JSON. But equal JSON proves
+    # nothing if the model leaves fields out of its JSON.
+    excludes_fields = any(field.exclude for field in model.model_fields.values())
+    if excludes_fields or loaded.model_dump(mode="json", by_alias=False) != stored:
         raise ValueError(
             f"{model.__name__} changes when it is saved as JSON and loaded again: check its validators, serializers "
             "and excluded fields"
@@ -103,6 +140,7 @@ def check_result(result: BaseModel, stored: JsonObject) -> None:
 
 
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:
+    """Delete from ``complete``, at any depth, the fields that are None and are not in ``given``."""
     if isinstance(complete, dict) and isinstance(given, dict):
         for name, value in list(complete.items()):
             if name in given:
@@ -123,7 +161,8 @@ def kind_of(field: str) -> str | None:
 
     Cached, because a call may be compared with the fields of all tools.
     """
-    match = _ID_FIELD.fullmatch(_CAMEL.sub("_", field).replace("-", "_").lower())
+    snake_case = _CAMEL.sub("_", field).replace("-", "_").lower()
+    match = _ID_FIELD.fullmatch(snake_case)
     return match["kind"] if match else None
 
 
@@ -146,13 +185,16 @@ def canonical(value: JsonValue) -> bytes:
 
 
 def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of JSON
-    """Serialise as ``rfc8785`` does, but faster: it takes 1 s for 3 MB, and a workflow task fails after 2 s."""
+    """Serialise like the package ``rfc8785``, which is too slow: 1 s for 3 MB, and a workflow task fails after 2 s."""
     match value:
         case str():
             return encode_basestring(value)
         case dict():
-            names = sorted(value, key=None if "".join(value).isascii() else _UTF_16)
-            return "{" + ",".join([f"{encode_basestring(name)}:{_canonical(value[name])}" for name in names]) + "}"
+            # ASCII names have the same order in UTF-16, so they need not be encoded.
+            is_ascii = "".join(value).isascii()
+            names = sorted(value, key=None if is_ascii else _UTF_16)
+            members = [f"{encode_basestring(name)}:{_canonical(value[name])}" for name in names]
+            return "{" + ",".join(members) + "}"
         case list():
             return "[" + ",".join([_canonical(item) for item in value]) + "]"
         case bool():
@@ -179,7 +221,17 @@ def well_formed(text: str) -> str:
 
 def well_formed_texts(value: JsonValue, levels: int = MAX_DEPTH) -> JsonValue:
     """The JSON value with ``well_formed`` strings. Raises ``ValueError`` if it is nested deeper than ``levels``."""
-    return _well_formed(value, levels)
+    match value:
+        case str():
+            return value if _is_well_formed(value) else well_formed(value)
+        case dict() | list() if levels == 0:
+            raise ValueError(f"it is nested deeper than {MAX_DEPTH} levels")
+        case dict():
+            return {str(well_formed_texts(name)): well_formed_texts(item, levels - 1) for name, item in value.items()}
+        case list():
+            return [well_formed_texts(item, levels - 1) for item in value]
+        case _:
+            return value
 
 
 def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue:
@@ -196,7 +248,8 @@ def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue
 
 
 def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:
-    reason = _reason(value, depth=len(path))
+    """Check a value that is at ``path`` in a call's arguments, and then its parts."""
+    reason = _why_invalid(value, depth=len(path))
     if reason is not None:
         return f"{_shown_path(path)}: {reason}"
     match value:
@@ -220,12 +273,13 @@ def _shown_path(path: Sequence[str | int]) -> str:
     return fields if len(path) <= _MAX_FIELDS else f"{fields} …"
 
 
-def _reason(value: JsonValue, depth: int) -> str | None:
+def _why_invalid(value: JsonValue, depth: int) -> str | None:
+    """Why a value is not I-JSON, without regard to its parts; None if it is."""
     match value:
         case bool():
             return None
         case int() | float():
-            return _reason_of_number(value)
+            return _why_invalid_number(value)
         case str() if not _is_well_formed(value):
             return f"{value[:_MAX_SHOWN]!a} contains a lone surrogate, which is not valid in JSON"
         case dict() | list() if depth >= MAX_DEPTH:
@@ -234,15 +288,16 @@ def _reason(value: JsonValue, depth: int) -> str | None:
             return None
 
 
-def _reason_of_number(value: float) -> str | None:
+def _why_invalid_number(value: float) -> str | None:
     if isinstance(value, float) and not math.isfinite(value):
         return f"{value} is not a JSON number"
-    if abs(value) > MAX_INTEGER and (isinstance(value, int) or abs(value) < _EXPONENT):
-        return f"{_shown(value)} is beyond 2^53-1, the largest integer that JSON represents exactly"
+    is_read_as_integer = isinstance(value, int) or abs(value) < _EXPONENT
+    if is_read_as_integer and abs(value) > MAX_INTEGER:
+        return f"{_shown_number(value)} is beyond 2^53-1, the largest integer that JSON represents exactly"
     return None
 
 
-def _shown(number: float) -> str:
+def _shown_number(number: float) -> str:
     # Python refuses to format integers with thousands of digits.
     if isinstance(number, int) and number.bit_length() > 4 * _MAX_SHOWN:
         return f"an integer of {number.bit_length()} bits"
@@ -251,17 +306,3 @@ def _shown(number: float) -> str:
 
 def _is_well_formed(text: str) -> bool:
     return re.search(r"[\ud800-\udfff]", text) is None
-
-
-def _well_formed(value: JsonValue, levels: int) -> JsonValue:
-    match value:
-        case str():
-            return value if _is_well_formed(value) else well_formed(value)
-        case dict() | list() if levels == 0:
-            raise ValueError(f"it is nested deeper than {MAX_DEPTH} levels")
-        case dict():
-            return {str(_well_formed(name, 1)): _well_formed(item, levels - 1) for name, item in value.items()}
-        case list():
-            return [_well_formed(item, levels - 1) for item in value]
-        case _:
-            return value

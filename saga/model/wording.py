@@ -10,7 +10,8 @@ MAX_CHARACTERS = 300
 NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
 """What a model reads about a failure that is not a refusal, instead of an exception's text, which it might repeat."""
 
-_MORE = re.compile(r"(?i)\(?(?:for further information visit|background on this error at:?)? ?\bhttps?://\S+")
+_LINK = re.compile(r"(?i)\(?(?:for further information visit|background on this error at:?)? ?\bhttps?://\S+")
+"""A link, with the words by which pydantic and SQLAlchemy introduce theirs."""
 
 _FOR_DEVELOPER = " (for the developer: "
 
@@ -40,14 +41,21 @@ def as_time(moment: datetime) -> str:
 
 def as_one_line(error: BaseException | str) -> str:
     """An error's text in one line, without links; for a pydantic error, its fields and what is wrong with them."""
-    if isinstance(error, ValidationError):
-        fields = (
-            f"{'.'.join(map(str, problem['loc'])) or 'value'}: {problem['msg'].removeprefix('Value error, ')}"
-            for problem in error.errors(include_url=False, include_input=False, include_context=False)
-        )
-        text = f"{error.title}: {'; '.join(fields)}"
-    else:
-        text = str(error)
-    line = _MORE.sub("", " ".join(text.split()))
-    line = " ".join(line.split())
+    text = _describe_fields(error) if isinstance(error, ValidationError) else str(error)
+    line = _with_single_spaces(text)
+    # Removing a link may leave two spaces next to each other.
+    line = _with_single_spaces(_LINK.sub("", line))
     return line if len(line) <= MAX_CHARACTERS else f"{line[: MAX_CHARACTERS - 2]} …"
+
+
+def _describe_fields(error: ValidationError) -> str:
+    problems: list[str] = []
+    for problem in error.errors(include_url=False, include_input=False, include_context=False):
+        path = ".".join(map(str, problem["loc"])) or "value"
+        message = problem["msg"].removeprefix("Value error, ")
+        problems.append(f"{path}: {message}")
+    return f"{error.title}: {'; '.join(problems)}"
+
+
+def _with_single_spaces(text: str) -> str:
+    return " ".join(text.split())
