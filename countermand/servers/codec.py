@@ -39,17 +39,16 @@ def codec_app(codec: PayloadCodec, token: str, origins: Sequence[str]) -> Starle
                 return JSONResponse({"message": "the token is missing or wrong"}, status_code=401)
             try:
                 payloads = Parse(await request.body(), Payloads())
-                return JSONResponse(MessageToDict(Payloads(payloads=await convert(payloads.payloads))))
+                converted = Payloads(payloads=await convert(payloads.payloads))
+                return JSONResponse(MessageToDict(converted))
             except (ParseError, EncryptionError) as error:
                 return JSONResponse({"message": str(error)}, status_code=400)
 
         return respond
 
-    return Starlette(
-        routes=[
-            Route(f"{path}/{name}", endpoint(convert), methods=["POST"])
-            for path in ("", "/{token}")
-            for name, convert in (("encode", codec.encode), ("decode", codec.decode))
-        ],
-        middleware=[Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["POST"], allow_headers=["*"])],
-    )
+    routes: list[Route] = []
+    for prefix in ("", "/{token}"):
+        routes.append(Route(f"{prefix}/encode", endpoint(codec.encode), methods=["POST"]))
+        routes.append(Route(f"{prefix}/decode", endpoint(codec.decode), methods=["POST"]))
+    cors = Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["POST"], allow_headers=["*"])
+    return Starlette(routes=routes, middleware=[cors])

@@ -51,12 +51,15 @@ class TemporalSessions:
     @property
     def tenant(self) -> str:
         """The tenant of the request that is being handled."""
-        return user.tenant if (user := caller()) else self._tenant
+        user = caller()
+        return user.tenant if user else self._tenant
 
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
         query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self.tenant))}"
-        return tuple(dict.fromkeys([run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]))
+        ids = [run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]
+        # A session that has continued as new is listed once for each run.
+        return tuple(dict.fromkeys(ids))
 
     async def context(self, session: str) -> Context | None:
         """A session's conversation."""
@@ -70,10 +73,12 @@ class TemporalSessions:
     async def facts(self, session: str) -> Facts | None:
         """A session's facts."""
         facts = await _found(self._session(session).query(ChatSession.facts))
-        return facts if facts is not None and facts.tenant == self.tenant else None
+        if facts is None or facts.tenant != self.tenant:
+            return None
+        return facts
 
     async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
-        """Store a fact through the session's workflow."""
+        """Store a fact through the session's workflow. Returns None if the tenant has no such session."""
         if await self.facts(session) is None:
             return None
         plain = put.model_dump_json()

@@ -23,18 +23,26 @@ class AccessControl:
 
     async def identify(self, token: str) -> User:
         """The user of a static token or a JWT. Raises ``Denied``."""
+        if not token:
+            raise NotSignedIn("sign in, or send 'Authorization: Bearer TOKEN'")
         # The time of this look-up depends on the hash, which tells nothing about a token.
-        if token and (user := self.users.get(token_hash(token))):
+        if user := self.users.get(token_hash(token)):
             return user
-        if self.provider is None or "." not in token:
-            raise NotSignedIn("the token is unknown" if token else "sign in, or send 'Authorization: Bearer TOKEN'")
+        may_be_jwt = "." in token
+        if self.provider is None or not may_be_jwt:
+            raise NotSignedIn("the token is unknown")
         return await self.provider.verify(token)
 
     def account_named(self, name: str) -> str:
-        """The account that an operator has typed. What can't be one, such as an address, is a name at the provider."""
-        return self.provider.account_of(name) if self.provider and not is_id(name) else name
+        """Return the account of a user whose name an operator has typed, as in a search.
+
+        A name that can't be an account, such as an e-mail address, is taken for the user's name at the provider.
+        """
+        if self.provider and not is_id(name):
+            return self.provider.account_of(name)
+        return name
 
     def admit(self, user: User, permission: Permission) -> None:
         """Count a request, and check that the user's role allows it. Raises ``Denied``."""
         self.quotas.spend(user)
-        user.scope(permission)
+        user.scope(permission)  # Raises if the role lacks the permission.

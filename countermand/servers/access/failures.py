@@ -22,14 +22,17 @@ def describe(error: Exception) -> tuple[int, str]:
         case ValidationError() | IdempotencyError():
             return 422, as_one_line(cause)
         case AuditError() | DBAPIError():
-            # Its text names the database, and quotes its driver.
+            # The error's own text names the database, and quotes its driver.
             return 503, "the records can't be used: an operator finds the reason with 'countermand audit verify'"
         case TemporalUnreachable():
             return 503, as_one_line(cause)
         case RPCError():
-            return 409 if cause.status is RPCStatusCode.NOT_FOUND else 503, f"Temporal: {as_one_line(cause.message)}"
+            # A workflow that is not found has usually ended, so a retry would not help.
+            status = 409 if cause.status is RPCStatusCode.NOT_FOUND else 503
+            return status, f"Temporal: {as_one_line(cause.message)}"
         case _:
-            return 409 if isinstance(error, CountermandError) else 503, as_one_line(cause)
+            status = 409 if isinstance(error, CountermandError) else 503
+            return status, as_one_line(cause)
 
 
 def response_to(error: Exception) -> Response:

@@ -53,6 +53,8 @@ def http_config(
 
 
 class _Verifier(TokenVerifier):
+    """Authenticates a bearer token. The user travels in the token's claims, from which ``caller`` reads them."""
+
     def __init__(self, access: AccessControl) -> None:
         super().__init__()
         self._access = access
@@ -67,21 +69,26 @@ class _Verifier(TokenVerifier):
 
 
 def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIApp:
+    """Wrap an app so that each request is counted, needs ``INSPECT``, and comes from a user of the served tenant."""
+
     async def admit(scope: Scope, receive: Receive, send: Send) -> None:
-        handle = app
-        # The SDK rejects a request without a user.
-        if scope["type"] == "http" and (user := caller()):
+        user = caller() if scope["type"] == "http" else None
+        # A request without a user may pass here, because the SDK rejects it.
+        if user:
             try:
                 access.admit(user, Permission.INSPECT)
                 user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
             except Denied as error:
-                handle = response_to(error)
-        await handle(scope, receive, send)
+                await response_to(error)(scope, receive, send)
+                return
+        await app(scope, receive, send)
 
     return admit
 
 
 class _ToolRules(Middleware):
+    """Requires each tool's permission. A tool without a rule is denied, so a new one is not exposed by accident."""
+
     def __init__(self, tools: Mapping[str, Permission]) -> None:
         self._tools = tools
 
@@ -91,7 +98,8 @@ class _ToolRules(Middleware):
         context: MiddlewareContext[mcp_types.CallToolRequestParams],
         call_next: CallNext[mcp_types.CallToolRequestParams, ToolResult],
     ) -> ToolResult:
-        user, permission = caller(), self._tools.get(context.message.name)
+        user = caller()
+        permission = self._tools.get(context.message.name)
         if user is None or permission is None:
             raise ToolError(f"tool {context.message.name!r}: not found", log_level=logging.INFO)
         try:

@@ -20,12 +20,16 @@ from countermand.settings import Settings
 
 # Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
 _SIGNATURES = JWSRegistry(
-    algorithms=[*(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)), "Ed25519"],
+    algorithms=["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "Ed25519"],
     strict_check_header=False,
 )
 _CLOCK_SKEW = 30
-_KEYS_MAX_AGE, _KEYS_MIN_AGE = 600, 10
-"""Seconds until the provider's keys are read again: in any case, and for a token with an unknown key."""
+
+_KEYS_MAX_AGE = 600
+"""Seconds after which the provider's keys are read again."""
+
+_KEYS_MIN_AGE = 10
+"""Seconds after which a token with an unknown key makes them be read again. Anyone can send such a token."""
 
 
 class ProviderUnavailable(Denied):
@@ -65,11 +69,12 @@ class IdentityProvider:
         """The user of a bearer JWT.
 
         Raises:
-            NotSignedIn: It is expired, not signed by the provider, or for another audience.
-            Denied: It names no role, or the provider is unavailable.
+            NotSignedIn: The token is expired, not signed by the provider, or for another audience.
+            Denied: The token names no role, or the provider is unavailable.
         """
+        audience = self._settings.oidc_audience or self._settings.oidc_client_id
         with self._errors():
-            return self._user(await self._claims(token, self._settings.oidc_audience or self._settings.oidc_client_id))
+            return self._user(await self._claims(token, audience))
 
     async def begin_sign_in(self, callback: str) -> tuple[str, SignIn]:
         """Start a sign-in. Return the provider's URL for the browser, and the secrets to check at ``callback``."""
@@ -87,9 +92,11 @@ class IdentityProvider:
             return self._user(claims)
 
     async def _claims(self, token: str, audience: str) -> dict[str, JsonValue]:
+        """Check a JWT's signature, issuer, audience and expiry, and return its claims."""
         try:
             claims = jwt.decode(token, await self._keys_newer_than(_KEYS_MAX_AGE), registry=_SIGNATURES).claims
         except InvalidKeyIdError:
+            # The provider may have rotated its keys since they were read.
             claims = jwt.decode(token, await self._keys_newer_than(_KEYS_MIN_AGE), registry=_SIGNATURES).claims
         jwt.JWTClaimsRegistry(
             leeway=_CLOCK_SKEW,
@@ -106,13 +113,18 @@ class IdentityProvider:
         return self._keys
 
     def _user(self, claims: Mapping[str, JsonValue]) -> User:
+        """Build the user from a verified token's claims. Raises ``Denied`` if they don't admit the user."""
         settings = self._settings
-        named = _claim(claims, settings.oidc_role_claim)
-        roles = [role for role in Role if role in (named if isinstance(named, list) else [named])]
+        role_claim = _claim(claims, settings.oidc_role_claim)
+        named_roles = role_claim if isinstance(role_claim, list) else [role_claim]
+        # In the order of ``Role``, so the last is the most trusted.
+        roles = [role for role in Role if role in named_roles]
         if not roles and not settings.oidc_admit_customers:
             raise Denied(f"the claim {settings.oidc_role_claim!r} names none of the roles {', '.join(Role)}")
         if settings.oidc_user_claim == "email" and claims.get("email_verified") is not True:
+            # Otherwise someone could register with another person's address, and get that person's account.
             raise Denied("the provider has not verified your e-mail address")
+
         # A deployment that names the claim has tenants, so a token without it belongs to none of them.
         has_tenant = "oidc_tenant_claim" in settings.model_fields_set or settings.oidc_tenant_claim in claims
         return User(
@@ -125,6 +137,7 @@ class IdentityProvider:
 
     @contextmanager
     def _errors(self) -> Generator[None]:
+        """Convert the libraries' errors: an unreachable provider becomes a 503, and a bad token a 401."""
         try:
             yield
         except httpx2.HTTPError as error:
@@ -144,6 +157,7 @@ def _claim(claims: Mapping[str, JsonValue], name: str) -> JsonValue:
 
 
 def _name_in(claims: Mapping[str, JsonValue], name: str) -> str:
+    """Return a claim that names a user or a tenant. Raises ``Denied`` unless it is one text or one whole number."""
     value = _claim(claims, name)
     if type(value) not in {str, int} or value == "":
         raise Denied(f"the token needs the claim {name!r}, with one name as its value")

@@ -1,4 +1,9 @@
-"""Users, their roles, and the one check that every server makes. What the table does not grant is denied."""
+"""Users, their roles, and the one check that every server makes. What the table does not grant is denied.
+
+Each request needs a ``Permission``. ``GRANTS`` says which roles have it, and for whose resources. A customer may view
+only their own sagas; a viewer, all sagas of the tenant. If a customer asks for another's saga, ``User.check`` raises
+``NotFound``, exactly as for a saga that does not exist, so that no one can find out which ids are in use.
+"""
 
 import hashlib
 import math
@@ -9,7 +14,7 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from enum import Enum, StrEnum, auto
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, NamedTuple, cast
 
 import yaml
 from cachetools import TTLCache
@@ -27,7 +32,8 @@ from countermand.saga.model.wording import as_one_line
 _DERIVED = "sha256-"
 _LONGEST_ID = 64
 
-SESSION_TYPE, SWARM_TYPE = "ChatSession", "Swarm"
+SESSION_TYPE = "ChatSession"
+SWARM_TYPE = "Swarm"
 
 MESSAGE_COST = 20
 """A message calls a model, and counts as this many requests."""
@@ -149,7 +155,10 @@ class User(Frozen):
             NotFound: The resource has no owner, or is outside the user's scope.
         """
         scope = self.scope(permission)
-        if owner is None or owner.tenant != scope.tenant or scope.user not in {None, owner.user}:
+        if owner is None or owner.tenant != scope.tenant:
+            raise NotFound(subject)
+        reaches_only_own = scope.user is not None
+        if reaches_only_own and owner.user != scope.user:
             raise NotFound(subject)
 
 
@@ -168,6 +177,8 @@ def tenant_of(claim: str) -> str:
 
 
 def _id_of(claim: str, longest: int) -> str:
+    """Return a name as it is if it can be an id, and otherwise its digest."""
+    # A name that looks like a digest is hashed too, or its user could take the id of another.
     if is_id(claim) and len(claim) <= longest and not claim.startswith(_DERIVED):
         return claim
     return _DERIVED + hashlib.sha256(claim.encode(errors="backslashreplace")).hexdigest()[:32]
@@ -184,11 +195,16 @@ def is_id(name: str) -> bool:
 async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
     """Return the principal on whose behalf a saga runs, or None if there is no such saga."""
     if saga_id_of(saga_id) != saga_id:
+        # The id is that of a saga's helper, such as ``revoke/<saga id>``.
         return None
     saga = await describe_workflow(client, saga_id)
     if saga is None:
-        return closed.principal if (closed := await read_closed(client, saga_id)) else None
-    return None if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE} else owner_in(saga.typed_search_attributes)
+        # Temporal may have deleted the history, while the database still has the record.
+        closed = await read_closed(client, saga_id)
+        return closed.principal if closed else None
+    if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE}:
+        return None
+    return owner_in(saga.typed_search_attributes)
 
 
 async def owner_of_session(client: Client, session: str) -> Principal | None:
@@ -203,7 +219,9 @@ async def owner_of_batch(client: Client, batch: str) -> Principal | None:
 
 async def _owner(client: Client, workflow_id: str, workflow_type: str) -> Principal | None:
     run = await describe_workflow(client, workflow_id)
-    return owner_in(run.typed_search_attributes) if run and run.workflow_type == workflow_type else None
+    if run is None or run.workflow_type != workflow_type:
+        return None
+    return owner_in(run.typed_search_attributes)
 
 
 # How much each user may ask of one server process.
@@ -219,23 +237,32 @@ class TooManyRequests(Denied):
         self.retry_after = retry_after
 
 
+class _Bucket(NamedTuple):
+    """How many requests a user had left, and when, by the monotonic clock."""
+
+    left: float
+    counted_at: float
+
+
 class Quotas:
     """A token bucket for each user, which holds the requests of one minute."""
 
     def __init__(self, per_minute: int) -> None:
         self._per_minute = per_minute
         # After a minute, a bucket is as full as a new one.
-        self._buckets = TTLCache[Principal, tuple[float, float]](maxsize=100_000, ttl=60)
+        self._buckets = TTLCache[Principal, _Bucket](maxsize=100_000, ttl=60)
         self._streams = Counter[Principal]()
 
     def spend(self, user: User, requests: int = 1) -> None:
         """Count requests. Raises ``TooManyRequests``."""
-        now, per_second = time.monotonic(), self._per_minute / 60
-        left, counted = self._buckets.get(user.principal, (self._per_minute, now))
-        left = min(self._per_minute, left + (now - counted) * per_second) - requests
+        now = time.monotonic()
+        per_second = self._per_minute / 60
+        bucket = self._buckets.get(user.principal, _Bucket(self._per_minute, now))
+        refilled = min(self._per_minute, bucket.left + (now - bucket.counted_at) * per_second)
+        left = refilled - requests
         if left < 0:
             raise TooManyRequests("requests", math.ceil(-left / per_second))
-        self._buckets[user.principal] = left, now
+        self._buckets[user.principal] = _Bucket(left, now)
 
     @contextmanager
     def stream(self, user: User) -> Generator[None]:
@@ -246,6 +273,7 @@ class Quotas:
         try:
             yield
         finally:
+            # Unlike ``-= 1``, this also removes the user's entry when it reaches zero.
             self._streams -= Counter([user.principal])
 
 
@@ -290,6 +318,7 @@ def load_users(path: Path) -> dict[str, User]:
         raise UsersInvalid(
             f"users {path}: {field}: {first['msg']}: create the line with 'countermand admin token'"
         ) from None
+
     users = {
         account.sha256: User(name=name, tenant=account.tenant, role=account.role) for name, account in accounts.items()
     }
@@ -302,7 +331,13 @@ def load_users(path: Path) -> dict[str, User]:
             f"users {path}: two users have the same token: create another with 'countermand admin token'"
         )
     # YAML keeps the last of equal keys, so deleting that line would revive the earlier token.
-    names = Counter(name.value for name, _ in cast("Any", yaml).compose(text, yaml.SafeLoader).value)
-    if repeated := [name for name, count in names.items() if count > 1]:
+    if repeated := _repeated_keys(text):
         raise UsersInvalid(f"users {path}: {repeated[0]!r} has several lines: delete or rename all but one")
     return users
+
+
+def _repeated_keys(text: str) -> list[str]:
+    """Return the keys that a YAML mapping has more than once. Only its syntax tree still shows them."""
+    entries = cast("Any", yaml).compose(text, yaml.SafeLoader).value
+    counts = Counter(key.value for key, _ in entries)
+    return [key for key, count in counts.items() if count > 1]

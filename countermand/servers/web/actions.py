@@ -62,7 +62,7 @@ class Approval(Owned):
 
     @property
     def saga(self) -> str:
-        """The saga that waits for it."""
+        """The saga that waits for this decision. An approval's id begins with its saga's."""
         return self.id.rpartition(":")[0]
 
     @override
@@ -100,12 +100,15 @@ async def preview_edit(call: Call, given: OfTurn) -> JsonValue:
 
 async def edit(call: Call, given: Replacement) -> JsonValue:
     """Undo a conversation back to before a message, and send another text, or the same one again."""
-    key, editing = key_of(call), await _editing(call, given, given.newest)
+    key = key_of(call)
+    editing = await _editing(call, given, given.newest)
     actor = f"{call.user.role}:{call.user.name}"
-    return as_json(await editing.send(Say(text=given.text, by=call.user.name), actor=actor, idempotency_key=key))
+    message = Say(text=given.text, by=call.user.name)
+    return as_json(await editing.send(message, actor=actor, idempotency_key=key))
 
 
 async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
+    """Read what an edit of a message would undo. Raises ``Denied`` if that needs a revocation that is not allowed."""
     chat = await sessions.chat_of(call, given.session)
     editing = await Editing.read(chat, given.turn, newest)
     if editing.revokes:
@@ -114,11 +117,19 @@ async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Edit
 
 
 def may_revoke(call: Call, graph: ServedGraph) -> bool:
-    """Whether the user may revoke. Customers may only if they could have the agent do it, with no rule in between."""
+    """Whether the user may revoke a committed saga on the page.
+
+    An operator may. A customer may only if the agent would revoke it on request anyway. Otherwise the page would be a
+    way around the policy.
+    """
+    if Permission.OPERATE in GRANTS[call.user.role]:
+        return True
     policy = graph.policy
     tool = revoke_transaction.name
-    offered = tool in {*graph.tools} - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
-    return offered or Permission.OPERATE in GRANTS[call.user.role]
+    agent_has_tool = tool in graph.tools
+    is_allowed = policy.tools is None or tool in policy.tools
+    has_rule = tool in policy.ruled_tools
+    return agent_has_tool and is_allowed and not has_rule
 
 
 def check_may_revoke(call: Call, graph: ServedGraph) -> None:
@@ -130,7 +141,8 @@ def check_may_revoke(call: Call, graph: ServedGraph) -> None:
 async def plan(call: Call, given: UserText) -> JsonValue:
     """Preview a request: return the steps that it would run, with their prices and undos."""
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
-    result = await replace(call.site.template, tenant=call.user.tenant).plan(given.text, by=call.user.name)
+    chat = replace(call.site.template, tenant=call.user.tenant)
+    result = await chat.plan(given.text, by=call.user.name)
     return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 
 
@@ -162,7 +174,8 @@ async def resolve(call: Call, resolution: Resolution) -> JsonValue:
 
 async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
     """Pause, resume or cancel a batch."""
-    client, batch = call.site.client, control.batch
+    client = call.site.client
+    batch = control.batch
     match control.action:
         case "pause":
             await swarms.pause(client, batch)

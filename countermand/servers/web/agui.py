@@ -1,4 +1,12 @@
-"""AG-UI 1.0 (docs.ag-ui.com): a run is a turn, an approval is an interrupt, and a saga with its undos an activity."""
+"""AG-UI 1.0 (docs.ag-ui.com): a run is a turn, an approval is an interrupt, and a saga with its undos an activity.
+
+A client posts the user's message, and gets a stream of events: the answer's words, and a tool call for each step. If a
+call needs an approval, the run finishes with an interrupt, while the saga keeps waiting. The client then posts a second
+run with the decision, which follows the same turn to its end.
+
+The events are derived from the session's live topic, which has only the newest state. So a ``Run`` remembers what it
+has sent, and sends the difference.
+"""
 
 import json
 import re
@@ -82,116 +90,152 @@ class Run:
 
     call: Call
     given: RunAgentInput
-    _started: set[str] = field(default_factory=set[str])
-    _answered: set[str] = field(default_factory=set[str])
-    _decided: set[str] = field(default_factory=set[str])
-    _message: str = ""
+    _calls_sent: set[str] = field(default_factory=set[str])
+    _results_sent: set[str] = field(default_factory=set[str])
+    _decided_approvals: set[str] = field(default_factory=set[str])
+    _answer_id: str = ""
 
     async def begin(self) -> TurnTicket:
         """Start or resume the turn. Raises ``CountermandError``."""
-        return await self._resume(self.given.resume) if self.given.resume else await self._say()
+        if self.given.resume:
+            return await self._resume(self.given.resume)
+        return await self._say()
 
     async def events(self, ticket: TurnTicket) -> AsyncGenerator[BaseEvent]:
         """The events, from the start of the run until it has finished. The saga continues if no one reads them."""
-        thread, run = self.given.thread_id, self.given.run_id
-        yield RunStartedEvent(thread_id=thread, run_id=run, protocol_version=PROTOCOL_VERSION)
-        for message in self.given.messages:
-            if isinstance(message, AssistantMessage):
-                self._started |= {call.id for call in message.tool_calls or ()}
-            elif isinstance(message, ToolMessage):
-                self._answered.add(message.tool_call_id)
+        thread_id = self.given.thread_id
+        run_id = self.given.run_id
+        yield RunStartedEvent(thread_id=thread_id, run_id=run_id, protocol_version=PROTOCOL_VERSION)
+        self._note_what_client_has()
         try:
             async for update in _follow(self.call, ticket):
                 if isinstance(update, str):
-                    for event in self._speak(ticket, update):
+                    for event in self._text_events(ticket, update):
                         yield event
                     continue
-                for event in self._show(update):
+
+                for event in self._saga_events(update):
                     yield event
-                # The first view may be older than the decisions that resumed this run.
-                waiting = (step.approval for step in update.steps if step.approval)
-                requests = [request for request in waiting if request.id not in self._decided]
-                if not update.running or requests:
+                requests = self._open_requests(update)
+                if requests or not update.running:
                     outcome = _outcome(update, requests)
-                    yield RunFinishedEvent(thread_id=thread, run_id=run, outcome=outcome, usage=_usage(update))
+                    yield RunFinishedEvent(thread_id=thread_id, run_id=run_id, outcome=outcome, usage=_usage(update))
                     return
         except EXPECTED as error:
-            yield RunErrorEvent(message=describe(error)[1], code=type(error).__name__)
+            _, message = describe(error)
+            yield RunErrorEvent(message=message, code=type(error).__name__)
+
+    def _note_what_client_has(self) -> None:
+        """Mark the calls and results in the client's messages as sent, so that a resumed run does not repeat them."""
+        for message in self.given.messages:
+            if isinstance(message, AssistantMessage):
+                self._calls_sent.update(call.id for call in message.tool_calls or ())
+            elif isinstance(message, ToolMessage):
+                self._results_sent.add(message.tool_call_id)
+
+    def _open_requests(self, saga: SagaView) -> list[ApprovalRequest]:
+        """Return the approvals for which a saga waits. A view may be older than the decisions that resumed this run."""
+        waiting = [step.approval for step in saga.steps if step.approval]
+        return [request for request in waiting if request.id not in self._decided_approvals]
 
     async def _say(self) -> TurnTicket:
-        said = next((message for message in reversed(self.given.messages) if isinstance(message, UserMessage)), None)
-        if said is None or not isinstance(said.content, str) or not said.content.strip():
+        """Send the client's last user message. The session has the earlier ones already."""
+        user_messages = [message for message in self.given.messages if isinstance(message, UserMessage)]
+        text = user_messages[-1].content if user_messages else None
+        if not isinstance(text, str) or not text.strip():
             raise _Invalid("the last user message must be a text")
-        message, key = Say(text=said.content, by=self.call.user.name), key_of(self.call, default=self.given.run_id)
-        return await (await sessions.chat_of(self.call, self.given.thread_id)).say(message, key)
+
+        message = Say(text=text, by=self.call.user.name)
+        # A client that repeats a run sends the same id, so its message runs only once.
+        key = key_of(self.call, default=self.given.run_id)
+        chat = await sessions.chat_of(self.call, self.given.thread_id)
+        return await chat.say(message, key)
 
     async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
+        """Apply the client's decisions, and return the turn to follow. All are checked before the first is applied."""
         decisions = [_decision(entry) for entry in entries]
         for decision in decisions:
             await decision.check(self.call, Permission.APPROVE)
         tickets = [await _own_turn(self.call, decision.saga) for decision in decisions]
         for decision in decisions:
             await approve(self.call, decision)
-            self._decided.add(decision.id)
+            self._decided_approvals.add(decision.id)
         return tickets[-1]
 
-    def _speak(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
-        if not self._message:
-            self._message = f"{ticket.saga_id}:{self.given.run_id}"
-            yield TextMessageStartEvent(message_id=self._message, role="assistant")
-        yield TextMessageContentEvent(message_id=self._message, delta=words)
+    def _text_events(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
+        """Yield the next words of the answer. The first words also start its message."""
+        if not self._answer_id:
+            self._answer_id = f"{ticket.saga_id}:{self.given.run_id}"
+            yield TextMessageStartEvent(message_id=self._answer_id, role="assistant")
+        yield TextMessageContentEvent(message_id=self._answer_id, delta=words)
 
-    def _show(self, saga: SagaView) -> Iterator[BaseEvent]:
-        if not saga.running and self._message:
-            yield TextMessageEndEvent(message_id=self._message)
+    def _saga_events(self, saga: SagaView) -> Iterator[BaseEvent]:
+        """Yield the events for a saga's new state: the answer's end, new calls and results, and a snapshot."""
+        if not saga.running and self._answer_id:
+            yield TextMessageEndEvent(message_id=self._answer_id)
         for step in saga.steps:
-            yield from self._show_step(f"{saga.id}:{step.no}", step)
+            yield from self._step_events(f"{saga.id}:{step.no}", step)
         if saga.steps:
             yield ActivitySnapshotEvent(
                 message_id=f"{saga.id}:saga", activity_type=ACTIVITY, content=saga.model_dump(mode="json"), replace=True
             )
 
-    def _show_step(self, call: str, step: StepView) -> Iterator[BaseEvent]:
+    def _step_events(self, call_id: str, step: StepView) -> Iterator[BaseEvent]:
+        """Yield a step's call and its result, each only once."""
         if step.started is None and step.outcome is None and step.approval is None:
-            return  # Its arguments are not in the history yet.
-        if call not in self._started:
-            self._started.add(call)
-            yield ToolCallStartEvent(tool_call_id=call, tool_call_name=step.tool)
-            yield ToolCallArgsEvent(tool_call_id=call, delta=json.dumps(step.args))
-            yield ToolCallEndEvent(tool_call_id=call)
-        if step.outcome is not None and call not in self._answered:
-            self._answered.add(call)
+            return  # The step's arguments are not in the history yet.
+        if call_id not in self._calls_sent:
+            self._calls_sent.add(call_id)
+            yield ToolCallStartEvent(tool_call_id=call_id, tool_call_name=step.tool)
+            yield ToolCallArgsEvent(tool_call_id=call_id, delta=json.dumps(step.args))
+            yield ToolCallEndEvent(tool_call_id=call_id)
+        if step.outcome is not None and call_id not in self._results_sent:
+            self._results_sent.add(call_id)
             content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
-            yield ToolCallResultEvent(message_id=f"{call}:result", tool_call_id=call, content=content)
+            yield ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
 
 
 async def _follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
     """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
-    said, announced, session = "", set[str](), ticket.saga_id.rpartition("/")[0]
+    session = ticket.saga_id.rpartition("/")[0]
     sources = {"turns": await open_topic(call, f"session:{session}")}
+    streamed = ""
+    announced: set[str] = set()
     async for change in call.site.topics.follow(sources, expires=call.user.expires):
         value = json.loads(change.value)
         if change.key == f"words/{ticket.saga_id}":
-            # After a reconnection to Redis, the words begin again.
-            if value.startswith(said):
-                yield value[len(said) :]
-                said = value
+            # The value has all words so far. After a reconnection to Redis it begins again, and is skipped until it
+            # has caught up.
+            if value.startswith(streamed):
+                yield value.removeprefix(streamed)
+                streamed = value
         elif change.key == f"turn/{ticket.turn}":
             view = SagaView.model_validate(value)
-            for action in {str(step.pending) for step in view.steps if step.pending and step.pending.url} - announced:
+            # A pending step with a URL waits for the user to act there, so the answer has to mention it.
+            user_actions = {str(step.pending) for step in view.steps if step.pending and step.pending.url}
+            for action in user_actions - announced:
                 announced.add(action)
                 yield f"{action}\n\n"
-            if not view.running and (rest := _rest(view.text, said)):
+            if view.running:
+                yield view
+                continue
+
+            if rest := _not_yet_streamed(view.text, streamed):
                 yield rest
             yield view
-            if not view.running:
-                return
+            return
 
 
-def _rest(text: str, said: str) -> str:
-    """Return the part of an answer that was not streamed yet. A rollback report is never streamed."""
-    overlap = next(length for length in range(len(text), -1, -1) if said.endswith(text[:length]))
-    return ("\n\n" if said and not overlap else "") + text[overlap:]
+def _not_yet_streamed(answer: str, streamed: str) -> str:
+    """Return what the client still lacks of a turn's final answer.
+
+    The stream may lag behind: after "It is bo", the rest of "It is booked." is "oked.". Or the answer may be another
+    text altogether, such as a rollback report, which is never streamed. It then follows as a new paragraph.
+    """
+    for overlap in range(len(answer), 0, -1):
+        if streamed.endswith(answer[:overlap]):
+            return answer[overlap:]
+    return f"\n\n{answer}" if streamed else answer
 
 
 async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
@@ -202,6 +246,7 @@ async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
     Raises:
         NotFound: The saga is not in one of the user's conversations.
     """
+    # ``<session>/t<n>`` is the saga of one turn. ``<session>/s<n>`` spans several, beginning with turn n.
     found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/([st])([0-9]{1,4})", saga_id)
     if found is None:
         raise NotFound(f"turn {saga_id!r}")
@@ -211,12 +256,12 @@ async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
     first = TurnTicket(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
     if kind == "t":
         return first
-    # The saga spans several messages.
     status = await call.site.client.get_workflow_handle(session).query(ChatSession.status)
     return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
 
 
 def _decision(entry: ResumeEntry) -> Approval:
+    """Convert a client's answer to an interrupt from ``_interrupt``. An interrupt that was cancelled is refused."""
     approval, _, digest = entry.interrupt_id.rpartition("@")
     answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
     return Approval(id=approval, digest=digest, granted=answer.approved, reason=answer.reason)

@@ -50,16 +50,19 @@ PAGES = (
 
 async def callback(site: Site, request: Request) -> Response:
     """Take a completion at a ``callback_url``. With ``?hint``, the body is in the provider's format, and is ignored."""
-    if (key := key_in(request.path_params["token"], site.callback_secret)) is None:
+    key = key_in(request.path_params["token"], site.callback_secret)
+    if key is None:
         raise Denied("this callback URL was not made with this server's COUNTERMAND_CALLBACK_SECRET")
-    news = {"status": "changed"} if "hint" in request.query_params else JSON_OBJECT.validate_json(await request.body())
+    is_hint = "hint" in request.query_params
+    news = {"status": "changed"} if is_hint else JSON_OBJECT.validate_json(await request.body())
+    # These fields come last, so that a body can't name another step or sender.
     completion = Completion.model_validate({**news, "key": key, "by": "callback", "signature": ""})
     receipt = await complete(site.client, completion, site.approver)
     return JSONResponse({"receipt": receipt}, 202 if receipt == "queued" else 200)
 
 
 async def stripe_webhook(site: Site, request: Request) -> Response:
-    """Take an event of Stripe."""
+    """Check the signature of an event from Stripe, and complete the pending steps that it reports on."""
     if find_spec("stripe") is None:
         raise Denied("this server lacks the extra 'stripe'")
     from countermand.tools.providers.stripe.tools import InvalidWebhook, completions_in  # noqa: PLC0415 - optional
@@ -87,18 +90,23 @@ async def _file(_site: Site, request: Request) -> Response:
 
 
 async def _me(call: Call, _given: Unread) -> JsonValue:
-    site, user, pack = call.site, call.user, pack_of(call.site.client)
-    # Temporal's page and the simulator are shared by all tenants.
-    runs_the_site = Permission.OPERATE in GRANTS[user.role] and user.tenant == ANONYMOUS.tenant
+    """Return the user, and what the page may offer to them."""
+    site = call.site
+    user = call.user
+    pack = pack_of(site.client)
+    graph = site.template.graph
+    permissions = GRANTS[user.role]
+    # Temporal's page and the simulator are shared by all tenants, so only the default tenant's operators get them.
+    runs_the_site = Permission.OPERATE in permissions and user.tenant == ANONYMOUS.tenant
     return {
         **user.model_dump(mode="json"),
-        "permissions": [*GRANTS[user.role]],
+        "permissions": list(permissions),
         "temporal": site.temporal_ui if runs_the_site else None,
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
-        "tools": [name for name in sorted(pack.keys() & site.template.graph.tools) if pack[name].effect != Effect.READ],
-        "undoes": Permission.CHAT in GRANTS[user.role] and actions.may_revoke(call, site.template.graph),
-        "plans": site.template.graph.takes_model,
+        "tools": [name for name in sorted(pack.keys() & graph.tools) if pack[name].effect != Effect.READ],
+        "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
+        "plans": graph.takes_model,
         "examples": [*pack.examples],
     }
 

@@ -77,7 +77,7 @@ class Endpoint:
     max_bytes: int = MAX_BYTES
 
     def route(self, site: Site) -> Route:
-        """The route that serves it."""
+        """Build Starlette's route for this endpoint. Expected errors become responses; a bug is left to Starlette."""
 
         async def handle(request: Request) -> Response:
             try:
@@ -133,8 +133,11 @@ def key_of(call: Call, default: str | None = None) -> str | None:
 
 
 async def _read(request: Request, model: type[InputT]) -> InputT:
+    """Validate a request's input: the JSON body of a POST, or else the parameters in its query and its path."""
     if request.method != "POST":
         return model.model_validate({**request.query_params, **request.path_params})
-    if request.headers.get("content-type", "").partition(";")[0] != "application/json":
+    media_type = request.headers.get("content-type", "").partition(";")[0]
+    if media_type != "application/json":
+        # A form on another website can post a text that is valid JSON, but not with this type.
         raise NotJson("the content type must be application/json")
     return model.model_validate_json(await request.body())

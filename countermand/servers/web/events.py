@@ -1,4 +1,9 @@
-"""The live topics that pages subscribe to, each with its permission, as one stream of server-sent events."""
+"""The live topics that pages subscribe to, each with its permission, as one stream of server-sent events.
+
+A page asks for ``/api/live?topic=saga:order-7``. The topic's *opener* checks that the user may read it, and returns a
+``Source``. Pages whose sources have the same key share one reader. So a key names everything that changes what is
+published: the subject, the user's scope, and whether the user may see the text of errors.
+"""
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -30,7 +35,8 @@ Opener = Callable[[Call, Permission, str], Awaitable[Source]]
 
 
 async def _session(call: Call, permission: Permission, name: str) -> Source:
-    session, feed = await sessions.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
+    session = await sessions.find(call, name, permission)
+    feed = call.site.feed.for_tenant(call.user.tenant)
 
     async def read(table: Table) -> None:
         await SessionReader(call.site.client, feed, session, table, call.user.sees_errors).run()
@@ -61,6 +67,8 @@ async def _simulator(call: Call, _permission: Permission, _argument: str) -> Sou
 
 
 def _list(read: Callable[[Client, Principal, Table], Awaitable[None]]) -> Opener:
+    """Make the opener of a topic that is a list: it polls ``read`` for whatever is within the user's scope."""
+
     async def within_scope(call: Call, permission: Permission, _argument: str) -> Source:
         scope = call.user.scope(permission)
         return Source(f"{read} {scope}", repeated(partial(read, call.site.client, scope)))
@@ -102,10 +110,12 @@ async def stream(call: Call, _given: Unread) -> Response:
 
 
 async def _events(call: Call, sources: Mapping[str, Source]) -> AsyncGenerator[dict[str, str]]:
+    """Yield the topics' changes as server-sent events, for as long as the user is signed in."""
     check_user = partial(user_of, call.site, call.request)
-    # The page then connects again, and gets the reason as an HTTP status.
+    # After these errors the stream just ends. The page then connects again, and gets the reason as an HTTP status.
     with suppress(Denied, AuditError), call.site.access.quotas.stream(call.user):
         async with aclosing(call.site.topics.follow(sources, expires=call.user.expires, check=check_user)) as changes:
             async for change in changes:
-                head = json.dumps({"topic": change.topic, "key": change.key})
-                yield {"data": f'{head[:-1]},"value":{change.value}}}'}
+                # The value is JSON text already, serialized once for all pages. So it is spliced in.
+                head = json.dumps({"topic": change.topic, "key": change.key}).removesuffix("}")
+                yield {"data": head + ',"value":' + change.value + "}"}

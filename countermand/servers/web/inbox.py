@@ -16,7 +16,7 @@ from countermand.saga.recovery.sagas import read_residuals
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.servers.access.users import owner_of_saga
 from countermand.servers.web.live import Table
-from countermand.servers.web.sagas import Said
+from countermand.servers.web.sagas import TurnStart
 from countermand.servers.web.views import as_json, subjects_of
 
 MAX_LISTED = 100
@@ -49,16 +49,18 @@ async def approvals(client: Client, scope: Principal, table: Table) -> None:
 
 async def residuals(client: Client, scope: Principal, table: Table) -> None:
     """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
-    held = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
-    names = [execution.id async for execution in client.list_workflows(held, limit=MAX_LISTED)]
-    # All at once: those without a worker would delay the others.
+    query = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
+    names = [execution.id async for execution in client.list_workflows(query, limit=MAX_LISTED)]
+    # All are asked at once, since a workflow without a worker takes the whole timeout, and would delay the others.
     reports = await bounded_gather(
         lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
     )
-    lines = await records_of(client).lines_of(client, scope, [*map(saga_id_of, names)])
+
+    saga_ids = [saga_id_of(name) for name in names]
+    lines = await records_of(client).lines_of(client, scope, saga_ids)
     orders = {line.id: line.model_dump(mode="json", include={"summary", "user", "money"}) for line in reversed(lines)}
     table.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
-    table.put("unresponsive", [saga_id_of(name) for name, report in zip(names, reports, strict=True) if report is None])
+    table.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
 
 
 async def conversations(client: Client, scope: Principal, table: Table) -> None:
@@ -67,7 +69,7 @@ async def conversations(client: Client, scope: Principal, table: Table) -> None:
     started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}
 
     async def describe(session: str) -> JsonValue:
-        first = await if_found(read_start_input(client, f"{session}/t1", Said))
+        first = await if_found(read_start_input(client, f"{session}/t1", TurnStart))
         return {"id": session, "started": started[session].isoformat(), "text": first.text[:200] if first else ""}
 
     table.put("conversations", await bounded_gather(describe, started))

@@ -1,4 +1,9 @@
-"""Live topics: one reader for each topic, however many pages follow it."""
+"""Live topics: one reader for each topic, however many pages follow it.
+
+If ten pages show the same saga, Temporal must not get ten times the requests. So the first page starts a *reader*,
+which writes the saga to a ``Table``, and the other nine only subscribe to that table. Each page remembers the last
+version that it has sent, and is woken when there is a newer one. The reader stops soon after the last page has left.
+"""
 
 import asyncio
 import json
@@ -38,6 +43,13 @@ class Change(NamedTuple):
     value: str
 
 
+class _Versioned(NamedTuple):
+    """A value as JSON text, and the table's version at which it was set."""
+
+    version: int
+    text: str
+
+
 class Table:
     """The newest value of each key. A page that falls behind skips the versions in between, so it delays no one."""
 
@@ -45,22 +57,23 @@ class Table:
         self.topic = topic
         self.version = 0
         self.pages: set[asyncio.Event] = set()
-        self._values: dict[str, tuple[int, str]] = {}
+        self._values: dict[str, _Versioned] = {}
 
     def put(self, key: str, value: JsonValue) -> None:
         """Set a value, and wake the pages if it is new. It is serialised once for all of them."""
         text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-        if key in self._values and self._values[key][1] == text:
+        if key in self._values and self._values[key].text == text:
             return
         self.version += 1
-        self._values[key] = (self.version, text)
+        self._values[key] = _Versioned(self.version, text)
         for page in self.pages:
             page.set()
 
     def since(self, version: int) -> list[Change]:
         """The values that changed after a version, oldest change first."""
-        changes = sorted((number, key, text) for key, (number, text) in self._values.items() if number > version)
-        return [Change(self.topic, key, text) for _, key, text in changes]
+        changed = [key for key, value in self._values.items() if value.version > version]
+        changed.sort(key=lambda key: self._values[key].version)
+        return [Change(self.topic, key, self._values[key].text) for key in changed]
 
 
 Reader = Callable[[Table], Awaitable[None]]
@@ -75,26 +88,31 @@ def repeated(read: Reader) -> Reader:
         while True:
             began = loop.time()
             await read(table)
-            await asyncio.sleep(max(INTERVAL, 9 * (loop.time() - began)))
+            duration = loop.time() - began
+            # Reading then takes at most a tenth of the time.
+            await asyncio.sleep(max(INTERVAL, 9 * duration))
 
     return repeat
 
 
 async def _keep_reading(read: Reader, table: Table) -> None:
-    """Start a reader again after an error, which pages show as the topic's ``problem``."""
+    """Run a reader until it returns. After an error, publish that as the topic's ``problem``, and start it again."""
     while True:
         reading = asyncio.ensure_future(read(table))
         try:
-            # A reader that works for a moment has recovered.
+            # A reader that runs for a moment without an error has recovered, so an earlier problem is cleared.
             await asyncio.wait({reading}, timeout=INTERVAL)
             if not reading.done():
                 table.put("problem", "")
             await reading
         except Exception as error:
-            # Whatever it is, the page says that it is out of date, and why.
-            if not isinstance(error, EXPECTED):
+            # Whatever the error is, the page says that it is out of date. The text of a bug is not for its users.
+            if isinstance(error, EXPECTED):
+                _, problem = describe(error)
+            else:
                 log.exception("the reader of %s failed", table.topic)
-            table.put("problem", describe(error)[1] if isinstance(error, EXPECTED) else "see the server's log")
+                problem = "see the server's log"
+            table.put("problem", problem)
             await asyncio.sleep(INTERVAL)
         else:
             return
@@ -109,20 +127,18 @@ class Source(NamedTuple):
     read: Reader
 
 
-def _seconds_until(expires: float | None) -> float:
-    """How long a token is still valid. Raises ``NotSignedIn`` once it is not."""
-    if expires is None:
-        return math.inf
+def _require_unexpired(expires: float) -> None:
     if expires <= time.time():
         raise NotSignedIn("the token has expired")
-    return expires - time.time()
 
 
 @dataclass
 class _Topic:
+    """A topic that is being read. ``closing`` is the timer that stops its reader, once no page follows it."""
+
     table: Table
     reading: asyncio.Task[None]
-    ending: asyncio.TimerHandle | None = None
+    closing: asyncio.TimerHandle | None = None
 
 
 @dataclass
@@ -145,45 +161,56 @@ class Topics:
         Raises:
             NotSignedIn: The user's token ``expires``, in seconds since 1970.
         """
+        valid_until = math.inf if expires is None else expires
         woken = asyncio.Event()
-        topics = {name: self._open(source, woken) for name, source in sources.items()}
+        topics = {name: self._join(source, woken) for name, source in sources.items()}
         try:
-            seen = dict.fromkeys(sources, 0)
+            sent_versions = dict.fromkeys(sources, 0)
             next_check = time.monotonic() + RECHECK
             while True:
                 if time.monotonic() >= next_check:
                     next_check = time.monotonic() + RECHECK
                     if check:
                         await check()
+
+                # Cleared before the tables are read, so that a change during a ``yield`` wakes this page again.
                 woken.clear()
                 for name, topic in topics.items():
-                    changes, seen[name] = topic.table.since(seen[name]), topic.table.version
+                    changes = topic.table.since(sent_versions[name])
+                    sent_versions[name] = topic.table.version
                     for change in changes:
-                        _seconds_until(expires)
+                        _require_unexpired(valid_until)
                         yield change._replace(topic=name)
+
+                _require_unexpired(valid_until)
+                longest_wait = min(valid_until - time.time(), next_check - time.monotonic())
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(woken.wait(), min(_seconds_until(expires), next_check - time.monotonic()))
+                    await asyncio.wait_for(woken.wait(), longest_wait)
                 await asyncio.sleep(PACE)
         finally:
+            # A set, since two names may stand for the same source.
             for key in {source.key for source in sources.values()}:
-                self._leave(key, self._topics[key], woken)
+                self._leave(key, woken)
 
-    def _open(self, source: Source, page: asyncio.Event) -> _Topic:
-        name = source.key
-        topic = self._topics.get(name)
+    def _join(self, source: Source, page: asyncio.Event) -> _Topic:
+        """Subscribe a page to a topic. The first page starts the topic's reader, and any page keeps it from closing."""
+        topic = self._topics.get(source.key)
         if topic is None:
-            table = Table(name)
-            topic = self._topics[name] = _Topic(table, asyncio.create_task(_keep_reading(source.read, table)))
-        if topic.ending is not None:
-            topic.ending.cancel()
-            topic.ending = None
+            table = Table(source.key)
+            topic = _Topic(table, asyncio.create_task(_keep_reading(source.read, table)))
+            self._topics[source.key] = topic
+        if topic.closing is not None:
+            topic.closing.cancel()
+            topic.closing = None
         topic.table.pages.add(page)
         return topic
 
-    def _leave(self, name: str, topic: _Topic, page: asyncio.Event) -> None:
+    def _leave(self, key: str, page: asyncio.Event) -> None:
+        """Unsubscribe a page. After the last one, the reader continues for ``LINGER`` seconds, in case of a reload."""
+        topic = self._topics[key]
         topic.table.pages.discard(page)
         if not topic.table.pages:
-            topic.ending = asyncio.get_running_loop().call_later(LINGER, self._close, name)
+            topic.closing = asyncio.get_running_loop().call_later(LINGER, self._close, key)
 
-    def _close(self, name: str) -> None:
-        self._topics.pop(name).reading.cancel()
+    def _close(self, key: str) -> None:
+        self._topics.pop(key).reading.cancel()

@@ -13,7 +13,7 @@ from countermand.saga.audit.keys import KEYRING_FILE, Keyring, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import Frozen, JsonObject, Principal
-from countermand.saga.records.lines import Search
+from countermand.saga.records.lines import SagaLine, Search
 from countermand.saga.records.listing import read_overview, search_sagas
 from countermand.servers.access.failures import describe
 from countermand.servers.access.users import Permission
@@ -32,8 +32,9 @@ async def search(call: Call, given: Search) -> JsonValue:
 
 
 def with_account(call: Call, given: Search) -> Search:
-    """A search with the account of the user that it names."""
-    return given.model_copy(update={"user": call.site.access.account_named(given.user) if given.user else None})
+    """Replace the user in a search, who may be typed as an e-mail address, by the account that sagas record."""
+    account = call.site.access.account_named(given.user) if given.user else None
+    return given.model_copy(update={"user": account})
 
 
 async def follow(client: Client, scope: Principal, given: Search, table: Table, *, with_errors: bool) -> None:
@@ -48,14 +49,23 @@ async def overview(client: Client, scope: Principal, table: Table) -> None:
 
 async def _page(client: Client, scope: Principal, given: Search, *, with_errors: bool) -> JsonValue:
     """Return one page of ``sagas``, and in ``next`` the query parameters of the following page, if there is one."""
-    lines = await search_sagas(client, scope, given.model_copy(update={"limit": given.limit + 1}))
+    # One more line than is shown, to find out whether another page follows.
+    found = await search_sagas(client, scope, given.model_copy(update={"limit": given.limit + 1}))
+    lines = found[: given.limit]
     if not with_errors:
-        lines = [line.model_copy(update={"cause": line.cause and line.cause.for_customer(line.id)}) for line in lines]
-    last = lines[-2] if len(lines) > given.limit else None
-    return {
-        "sagas": [line.model_dump(mode="json", exclude={"terms"}) for line in lines[: given.limit]],
-        "next": {"after": last.started.isoformat(), "after_id": last.id} if last else None,
-    }
+        lines = [_for_customer(line) for line in lines]
+
+    following: JsonValue = None
+    if len(found) > given.limit:
+        following = {"after": lines[-1].started.isoformat(), "after_id": lines[-1].id}
+    return {"sagas": [line.model_dump(mode="json", exclude={"terms"}) for line in lines], "next": following}
+
+
+def _for_customer(line: SagaLine) -> SagaLine:
+    """Remove the text of exceptions from a line's cause."""
+    if line.cause is None:
+        return line
+    return line.model_copy(update={"cause": line.cause.for_customer(line.id)})
 
 
 # A saga's receipts in the audit log, each with the result of its check.
@@ -71,19 +81,21 @@ class _ReceiptView(Frozen):
 async def receipts(call: Call, given: OfSaga) -> JsonObject:
     """A saga's receipts with their entries, and what is wrong with them if they were changed after signing."""
     try:
-        checked = await asyncio.to_thread(_read, call.site, given.saga)
+        checked = await asyncio.to_thread(_read_receipts, call.site, given.saga)
     except AuditError as error:
-        return {"receipts": [], "problem": describe(error)[1]}
+        _, problem = describe(error)
+        return {"receipts": [], "problem": problem}
     return {"receipts": [as_json(receipt) for receipt in _of_tenant(checked, call.user.tenant)], "problem": ""}
 
 
-def _read(site: Site, saga_id: str) -> list[_ReceiptView]:
+def _read_receipts(site: Site, saga_id: str) -> list[_ReceiptView]:
     ring = read_keyring(site.state_folder / KEYRING_FILE)
     with read_log(site.audit_database or site.state_folder / LOG_FILE) as log:
-        return [_check(leaf, ring) for leaf in log.leaves_of(saga_id)]
+        return [_checked_receipt(leaf, ring) for leaf in log.leaves_of(saga_id)]
 
 
-def _check(leaf: Leaf, ring: Keyring) -> _ReceiptView:
+def _checked_receipt(leaf: Leaf, ring: Keyring) -> _ReceiptView:
+    """Verify a leaf of the audit log against its signed receipt, and return its entries with what is wrong."""
     if leaf.receipt is None:
         raise AuditError(f"the receipt of leaf {leaf.number} is missing from the log: run 'countermand audit verify'")
     checked, findings = check_leaf(leaf.receipt, leaf.records, leaf.number, ring)
@@ -96,9 +108,14 @@ def _check(leaf: Leaf, ring: Keyring) -> _ReceiptView:
 
 
 def _of_tenant(views: list[_ReceiptView], tenant: str) -> Iterator[_ReceiptView]:
-    """Yield only the tenant's receipts, as ids can be reused. One without a verdict has the previous one's tenant."""
+    """Yield only a tenant's receipts. Another tenant may have used the same saga id earlier.
+
+    Only a verdict names a tenant, so a receipt without one is taken to have the tenant of the receipt before it.
+    """
     owner = tenant
     for view in views:
-        owner = next((entry.principal.tenant for entry in view.entries if isinstance(entry, VerdictEntry)), owner)
+        verdicts = [entry for entry in view.entries if isinstance(entry, VerdictEntry)]
+        if verdicts:
+            owner = verdicts[0].principal.tenant
         if owner == tenant:
             yield view

@@ -39,16 +39,20 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     """Start a preview, and return its job."""
     check_may_revoke(call, call.site.template.graph)
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
+
+    # Whatever the request says, the selection stays within the tenant, and a customer's within their own sagas.
     if _is_operator(call):
         reach = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})
-    return {"job": (await jobs.start_preview(call.site.client, selection, actor=_actor(call))).removeprefix(JOB)}
+
+    job_id = await jobs.start_preview(call.site.client, selection, actor=_actor(call))
+    return {"job": job_id.removeprefix(JOB)}
 
 
 async def read(call: Call, given: OfJob) -> JsonValue:
-    """A job's status. While it rests, also its first sagas with a problem, and its first without."""
+    """Return a job's status. Unless the job is at work, add its first sagas with a problem, and its first without."""
     status = await _status(call, given)
     problems: list[JsonValue] = []
     others: list[JsonValue] = []
@@ -76,24 +80,28 @@ async def confirm(call: Call, given: Confirmed) -> JsonValue:
 
 async def stop(call: Call, given: OfJob) -> JsonValue:
     """Stop a job, or discard its preview."""
-    await jobs.stop_revoke(call.site.client, (await _status(call, given)).id)
+    status = await _status(call, given)
+    await jobs.stop_revoke(call.site.client, status.id)
     return {}
 
 
 async def table(call: Call, given: OfJob) -> Response:
     """Every step of a job, as CSV."""
-    lines = csv_lines(_lines(call, await _status(call, given)))
+    status = await _status(call, given)
+    lines = csv_lines(_lines(call, status))
     disposition = f'attachment; filename="revocation-{given.job}.csv"'
     return StreamingResponse(lines, media_type="text/csv", headers={"content-disposition": disposition})
 
 
 async def _status(call: Call, given: OfJob) -> JobStatus:
-    """Raises ``NotFound`` unless the job is within the user's reach."""
+    """Read a job's status. Raises ``NotFound`` unless the user has requested the job, or operates its tenant."""
     try:
         status = await jobs.read_status(call.site.client, f"{JOB}{given.job}")
     except NotRevocable:
         raise NotFound(f"preview {given.job!r}") from None
-    if status.selection.tenant != call.user.tenant or not (_is_operator(call) or status.requester == _actor(call)):
+    is_of_tenant = status.selection.tenant == call.user.tenant
+    may_read = _is_operator(call) or status.requester == _actor(call)
+    if not (is_of_tenant and may_read):
         raise NotFound(f"preview {given.job!r}")
     return status
 

@@ -1,4 +1,11 @@
-"""Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis."""
+"""Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis.
+
+While a saga runs, its own history has nearly all that a page shows, and Temporal reports each new event. Afterwards,
+other workflows may change it: a recovery, a revocation or its residuals. These are polled (``read_view``).
+
+With ``keep_open``, one saga spans several turns. Such a turn is *relayed*: its history has only the message and the
+answer, and its steps are in the history of that saga.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
@@ -16,7 +23,7 @@ from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.requests import if_found, read_start_input
 from countermand.saga.history.runs import read_closed, why_gone
-from countermand.saga.history.steps import decode, recorded_steps
+from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
 from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
@@ -29,13 +36,15 @@ from countermand.servers.web.views import SagaView, StepView, as_elements, is_fi
 _TURNS = {GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
+_POLL_INTERVAL = 1.0
 _RELAYED_INTERVAL = 0.3
+"""Seconds between two readings of a relayed turn's saga, whose steps a page can't follow by their events."""
 
 GATHER = 0.1
 """Seconds to collect events before a page is updated: a step is several events."""
 
 
-class Said(BaseModel):
+class TurnStart(BaseModel):
     """The part of a turn's start input that a page shows."""
 
     text: str = ""
@@ -70,19 +79,21 @@ async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
     """
     async for events in changes(client, saga_id):
         if _is_relayed(events):
-            # Its steps are in another history.
+            # The turn's steps are in another history.
             break
-        yield await _view(client, saga_id, events)
+        yield await _own_view(client, saga_id, events)
         if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
             return
+
+    # The turn is relayed, or the workflow was terminated or has failed, so that another one finishes the saga.
     while True:
         view = await read_view(client, saga_id)
         yield view
         if not view.running:
             return
-        await asyncio.sleep(
-            _RELAYED_INTERVAL if view.transaction and not any(step.pending for step in view.steps) else 1
-        )
+        is_relayed = bool(view.transaction)
+        waits_for_provider = any(step.pending for step in view.steps)
+        await asyncio.sleep(_RELAYED_INTERVAL if is_relayed and not waits_for_provider else _POLL_INTERVAL)
 
 
 async def read_view(client: Client, saga_id: str) -> SagaView:
@@ -95,16 +106,21 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
     if history and _is_relayed(history.events):
         return await _relayed_view(client, saga_id, history.events)
-    own = await (_view(client, saga_id, history.events) if history else _recorded_view(client, saga_id))
+    if history:
+        own = await _own_view(client, saga_id, history.events)
+    else:
+        own = await _recorded_view(client, saga_id)
+
     detail = await read_saga(client, saga_id)
     # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
     undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
     steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
+    # A terminated saga has no running workflow for some seconds, until the janitor starts to undo it.
+    awaits_recovery = own.running and not is_final(detail.state)
     return own.model_copy(
         update={
             "state": detail.state,
-            # The janitor undoes a terminated saga after some seconds.
-            "running": detail.running or (own.running and not is_final(detail.state)),
+            "running": detail.running or awaits_recovery,
             "cause": detail.cause,
             "cancelled": detail.cancelled,
             "residuals": detail.residuals,
@@ -117,11 +133,13 @@ async def cancel_saga(client: Client, saga_id: str, reason: str) -> None:
     """Cancel a saga, or the one that a turn has left open for the next message."""
     handle = client.get_workflow_handle(saga_id)
     await handle.cancel(reason=reason)
-    if (await handle.describe()).workflow_type == RelayedTurn.__name__:
-        relay = (await read_start_input(client, saga_id, Said)).relay
-        # If it has not started yet, the turn cancels it.
-        if relay is not None:
-            await if_found(client.get_workflow_handle(relay.saga).cancel(reason=reason))
+    described = await handle.describe()
+    if described.workflow_type != RelayedTurn.__name__:
+        return
+    start = await read_start_input(client, saga_id, TurnStart)
+    if start.relay is not None:
+        # The saga is not found if it has not started yet. The turn then cancels it.
+        await if_found(client.get_workflow_handle(start.relay.saga).cancel(reason=reason))
 
 
 def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
@@ -130,23 +148,38 @@ def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
 
 async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEvent]) -> SagaView:
     """Build a relayed turn's view: the turn's message and answer, with the current state of its saga."""
-    said = await decode(client.data_converter, events[0].workflow_execution_started_event_attributes.input, Said)
-    saga_id, turn = said.relay.saga if said.relay else "", await _view(client, turn_id, events)
-    lost = events[-1].event_type in {
+    start_input = events[0].workflow_execution_started_event_attributes.input
+    start = await decode(client.data_converter, start_input, TurnStart)
+    saga_id = start.relay.saga if start.relay else ""
+    turn = await _own_view(client, turn_id, events)
+    # No janitor finishes a relayed turn, which would otherwise be shown as running forever.
+    turn_is_lost = events[-1].event_type in {
         EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED,
         EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TERMINATED,
     }
     try:
         saga = await read_view(client, saga_id)
     except SagaNotFound:
+        # The turn has not started its saga yet.
         saga = turn
-    shared = {name: getattr(saga, name) for name in ("state", "cause", "cancelled", "steps", "residuals", "summary")}
-    return turn.model_copy(update={**shared, "transaction": saga_id, "running": turn.running and not lost})
+    return turn.model_copy(
+        update={
+            "state": saga.state,
+            "cause": saga.cause,
+            "cancelled": saga.cancelled,
+            "steps": saga.steps,
+            "residuals": saga.residuals,
+            "summary": saga.summary,
+            "transaction": saga_id,
+            "running": turn.running and not turn_is_lost,
+        }
+    )
 
 
 async def _recorded_view(client: Client, saga_id: str) -> SagaView:
     """Build the view of a saga from its record, when Temporal has deleted its history."""
-    closed, tools = await read_closed(client, saga_id), tools_of(client)
+    closed = await read_closed(client, saga_id)
+    tools = tools_of(client)
     if closed is None:
         raise SagaNotFound(await why_gone(client, saga_id) or f"saga {saga_id!r}: not found")
     # A step without an end would be shown as running.
@@ -166,28 +199,30 @@ async def _recorded_view(client: Client, saga_id: str) -> SagaView:
     )
 
 
-async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) -> SagaView:
+async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) -> SagaView:
     """Build a saga's view from its own workflow alone, without later recoveries or revocations."""
-    start, last = events[0], events[-1]
-    running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
-    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name in _TURNS
     converter = client.data_converter
-    completed = last.workflow_execution_completed_event_attributes
-    result = await decode(converter, completed.result, TurnResult) if is_turn and not running else None
+    tools = tools_of(client)
+    started = events[0].workflow_execution_started_event_attributes
+    last = events[-1]
+    # A workflow that was terminated counts as running too, since its saga still has to be undone.
+    running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
+    is_turn = started.workflow_type.name in _TURNS
+
+    result = None
+    if is_turn and not running:
+        result = await decode(converter, last.workflow_execution_completed_event_attributes.result, TurnResult)
     steps = await recorded_steps(events, converter)
     report = result.saga if result else None
-    # Pages must not slow down the workers: a saga is asked only for what its history does not have.
-    if (
-        report is None
-        and not _is_relayed(events)
-        and (not running or _waits(events) or any(step.undo_no for step in steps))
-    ):
+    if report is None and _needs_query(events, steps, running=running):
         report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
-    given = start.workflow_execution_started_event_attributes.input
-    said = await decode(converter, given, Said) if is_turn else Said()
-    views = step_views(tools_of(client), steps, report, _attempts(events))
+    turn_start = await decode(converter, started.input, TurnStart) if is_turn else TurnStart()
+
+    views = step_views(tools, steps, report, _attempts(events))
     state = report.state if report else SagaState.OPEN
     reads = {view.no for view in views if view.effect is Effect.READ}
+    writes = [step for step in steps if step.no not in reads]
+    principal = steps[0].call.principal if steps else turn_start.principal
     return SagaView(
         id=saga_id,
         state=state,
@@ -196,12 +231,12 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
         cancelled=report.cancelled if report else False,
         steps=tuple([await _with_subjects(client, saga_id, step) for step in views]),
         residuals=report.residuals if report else (),
-        started=start.event_time.ToDatetime(UTC),
+        started=events[0].event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),
-        summary=contents_of(saga_id, state, [step for step in steps if step.no not in reads], tools_of(client)).summary,
-        said=said.text,
-        withdrawn=said.withdrawn,
-        by=(steps[0].call if steps else said).principal.user,
+        summary=contents_of(saga_id, state, writes, tools).summary,
+        said=turn_start.text,
+        withdrawn=turn_start.withdrawn,
+        by=principal.user,
         text=result.text if result else "",
         answer=tuple(as_elements(result.text)) if result else (),
         ending=result.ending if result else "",
@@ -209,35 +244,52 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     )
 
 
+def _needs_query(events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], *, running: bool) -> bool:
+    """Whether a saga must be asked for its report, because its history lacks something that a page shows.
+
+    Pages must not slow down the workers, so a saga that is just making calls is not asked. The history lacks only its
+    ending, an approval for which it waits, and the cause of a rollback.
+    """
+    if _is_relayed(events):
+        return False
+    is_rolling_back = any(step.undo_no for step in steps)
+    return not running or _has_running_timer(events) or is_rolling_back
+
+
 async def _with_subjects(client: Client, saga_id: str, step: StepView) -> StepView:
+    """Add to a step that waits for an approval the earlier results that explain its ids to the approver."""
     if step.approval is None:
         return step
     return step.model_copy(update={"subjects": await subjects_of(client, saga_id, step.approval.args)})
 
 
-def _waits(events: Sequence[HistoryEvent]) -> bool:
+def _has_running_timer(events: Sequence[HistoryEvent]) -> bool:
     """Whether a timer is running, as it does while a call waits for an approval."""
     timers: set[int] = set()
     for event in events:
         if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED:
             timers.add(event.event_id)
+        # In an event of another type these ids are 0, which no timer has.
         timers.discard(event.timer_fired_event_attributes.started_event_id)
         timers.discard(event.timer_canceled_event_attributes.started_event_id)
     return bool(timers)
 
 
 def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
-    """How often each step was tried. Temporal records the attempt when the activity has ended."""
-    steps: dict[int, int] = {}
+    """Return how often each step was tried, by its number. Temporal records that when the activity has ended."""
+    step_by_event_id: dict[int, int] = {}
     attempts: dict[int, int] = {}
     for event in events:
-        activity = event.activity_task_scheduled_event_attributes.activity_id
-        no = activity.removeprefix(STEP)
-        if activity.startswith(STEP) and no.isdigit():
-            steps[event.event_id] = int(no)
+        # In an event of another type, these attributes are empty.
+        activity_id = event.activity_task_scheduled_event_attributes.activity_id
         started = event.activity_task_started_event_attributes
-        if started.scheduled_event_id in steps:
-            attempts[steps[started.scheduled_event_id]] = started.attempt
+
+        number = activity_id.removeprefix(STEP)
+        # The ids of a step's other activities, such as its undo, have a suffix.
+        if activity_id.startswith(STEP) and number.isdigit():
+            step_by_event_id[event.event_id] = int(number)
+        if started.scheduled_event_id in step_by_event_id:
+            attempts[step_by_event_id[started.scheduled_event_id]] = started.attempt
     return attempts
 
 
@@ -247,10 +299,12 @@ async def follow_page(client: Client, saga_id: str, table: Table, *, with_errors
         async for view in follow_saga(client, saga_id):
             table.put("saga", view.shown(with_errors=with_errors))
     except RPCError as error:
+        # If Temporal has deleted the history, ``read_view`` still finds the saga's record.
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
 
     async def read(table: Table) -> None:
-        table.put("saga", (await read_view(client, saga_id)).shown(with_errors=with_errors))
+        view = await read_view(client, saga_id)
+        table.put("saga", view.shown(with_errors=with_errors))
 
     await repeated(read)(table)

@@ -1,4 +1,8 @@
-"""Users' conversations: finds one by its name, and follows its turns and the model's words as they arrive."""
+"""Users' conversations: finds one by its name, and follows its turns and the model's words as they arrive.
+
+A session's history says only which turns have started. So a ``SessionReader`` follows that history, and starts a task
+for each turn, which follows the turn's saga. One more task reads the model's words from the feed in Redis.
+"""
 
 import asyncio
 import hashlib
@@ -34,9 +38,10 @@ RETRY_AFTER = 0.3
 FEED_RETRY = 2.0
 """Seconds until the feed is read again after Redis was unavailable."""
 
+_STILL_CHANGING = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+"""The states in which a saga changes although its turn has ended, so that it is polled."""
 
-_UNSETTLED = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-_UNSETTLED_INTERVAL = 2.0
+_POLL_INTERVAL = 2.0
 
 _LONGEST_NAME = 39
 """The longest conversation name that fits in a 64-character id with the owner's digest; enough for a UUID."""
@@ -67,24 +72,26 @@ class SessionReader:
     table: Table
     with_errors: bool
     _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
-    _transactions: dict[int, str] = field(default_factory=dict[int, str])
-    _committed: list[int] = field(default_factory=list[int])
+    _saga_of_turn: dict[int, str] = field(default_factory=dict[int, str])
+    _committed_turns: list[int] = field(default_factory=list[int])
 
     async def run(self) -> None:
         """Follow the session until it is closed and its last turn has ended."""
         words = asyncio.create_task(self._read_words())
         try:
-            await self._follow()
+            await self._follow_session()
             await asyncio.gather(*self._turns.values())
         finally:
             for task in (words, *self._turns.values()):
                 task.cancel()
 
-    async def _follow(self) -> None:
+    async def _follow_session(self) -> None:
+        """Start a task for each turn that the session begins, until the session is closed."""
         while True:
             try:
                 async for events in changes(self.client, self.session):
                     self._start_turns(await self._newest_turn(events))
+                # A history also ends when its session continues as new. The loop then follows the next run.
                 described = await self.client.get_workflow_handle(self.session).describe()
                 if described.close_time is not None:
                     self.table.put("closed", value=True)
@@ -99,36 +106,49 @@ class SessionReader:
         """The number of the newest turn that was started, in this run of the session or before it."""
         given = events[0].workflow_execution_started_event_attributes.input.payloads
         (start,) = await self.client.data_converter.decode(given, [_Start])
-        begun = [event.start_child_workflow_execution_initiated_event_attributes.workflow_id for event in events]
-        turns = [child.removeprefix(f"{self.session}/m") for child in begun]
-        return max((int(turn) for turn in turns if turn.isdecimal()), default=len(start.turn_ids) - len(start.queued))
+        turns: list[int] = []
+        for event in events:
+            child_id = event.start_child_workflow_execution_initiated_event_attributes.workflow_id
+            number = child_id.removeprefix(f"{self.session}/m")
+            if number.isdecimal():
+                turns.append(int(number))
+        started_in_earlier_runs = len(start.turn_ids) - len(start.queued)
+        return max(turns, default=started_in_earlier_runs)
 
     def _start_turns(self, newest: int) -> None:
+        """Make sure that each of the last ``SHOWN_TURNS`` turns has a task that follows it."""
         for turn in range(max(1, newest - SHOWN_TURNS + 1), newest + 1):
             if turn not in self._turns:
                 self._turns[turn] = asyncio.create_task(self._follow_turn(turn))
 
     async def _follow_turn(self, turn: int) -> None:
+        """Publish a turn until it has ended. Then keep publishing its saga, and those it revoked, while they change."""
         state, seen_running = await self._follow_saga(turn)
-        # "Cancel the order I just placed" undoes the sagas of earlier turns.
-        earlier = [*self._committed] if seen_running else []
-        if state in LASTING:
-            self._committed.append(turn)
-            earlier.append(turn)
-        undone = [
-            past for past in earlier if await describe_workflow(self.client, f"{REVOKE}{self._transactions[past]}")
-        ]
-        await asyncio.gather(*map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED else [])]))
 
-    async def _until_settled(self, turn: int) -> None:
+        # "Cancel the order I just placed" revokes the saga of an earlier turn, which the page shows as committed. If
+        # this turn had ended before the page was opened, the earlier turn's own task has found the revocation.
+        maybe_revoked = list(self._committed_turns) if seen_running else []
+        if state in LASTING:
+            self._committed_turns.append(turn)
+            maybe_revoked.append(turn)
+
+        changing = [past for past in maybe_revoked if await self._has_revocation(past)]
+        if state in _STILL_CHANGING:
+            changing.append(turn)
+        await asyncio.gather(*(self._poll_while_changing(each) for each in changing))
+
+    async def _has_revocation(self, turn: int) -> bool:
+        return await describe_workflow(self.client, f"{REVOKE}{self._saga_of_turn[turn]}") is not None
+
+    async def _poll_while_changing(self, turn: int) -> None:
         """Keep publishing a finished turn's saga while it is open, rolls back or needs attention."""
         while True:
             with suppress(RPCError):
-                view = await read_view(self.client, self._saga_id(turn))
+                view = await read_view(self.client, self._turn_id(turn))
                 self._put(turn, view)
-                if view.state not in _UNSETTLED:
+                if view.state not in _STILL_CHANGING:
                     return
-            await asyncio.sleep(_UNSETTLED_INTERVAL)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
         """Publish a turn's saga until it has ended. Return its state, and whether it was seen running."""
@@ -136,35 +156,46 @@ class SessionReader:
         while True:
             state: SagaState | None = None
             try:
-                async for view in follow_saga(self.client, self._saga_id(turn)):
-                    if state is None and view.withdrawn and (before := view.withdrawn.first - 1) in self._transactions:
-                        # The edit has undone that turn too, if its saga spans several messages.
-                        with suppress(SagaNotFound):
-                            self._put(before, await read_view(self.client, self._saga_id(before)))
-                    state, seen_running = view.state, seen_running or view.running
+                async for view in follow_saga(self.client, self._turn_id(turn)):
+                    is_first_view = state is None
+                    if is_first_view and view.withdrawn:
+                        await self._refresh_turn_before_edit(view.withdrawn.first - 1)
+                    state = view.state
+                    seen_running = seen_running or view.running
                     self._put(turn, view)
             except RPCError as error:
                 if error.status is RPCStatusCode.NOT_FOUND and await self._has_ended(turn):
-                    # It is older than Temporal's retention; only an order has a record.
+                    # The turn is older than Temporal's retention. It has a record only if it had an effect.
                     with suppress(SagaNotFound):
-                        await self._until_settled(turn)
+                        await self._poll_while_changing(turn)
                     return None, False
                 # The turn's workflow does not exist yet, or Temporal is being restarted.
                 await asyncio.sleep(RETRY_AFTER)
             else:
                 return state, seen_running
 
+    async def _refresh_turn_before_edit(self, turn: int) -> None:
+        """Publish again the last turn that an edit has kept. If its saga spans later turns, the edit has undone it."""
+        if turn in self._saga_of_turn:
+            with suppress(SagaNotFound):
+                self._put(turn, await read_view(self.client, self._turn_id(turn)))
+
     async def _has_ended(self, turn: int) -> bool:
         """Whether a turn without a workflow has already ended. Otherwise it is about to start."""
-        with suppress(AuditError):
-            return turn < max(self._turns) or await read_closed(self.client, self._saga_id(turn)) is not None
-        return False
+        has_successor = turn < max(self._turns)
+        if has_successor:
+            return True
+        try:
+            return await read_closed(self.client, self._turn_id(turn)) is not None
+        except AuditError:
+            return False
 
-    def _saga_id(self, turn: int) -> str:
+    def _turn_id(self, turn: int) -> str:
         return f"{self.session}/t{turn}"
 
     def _put(self, turn: int, view: SagaView) -> None:
-        self._transactions[turn] = view.transaction or view.id
+        """Publish a turn, and note its saga. That has another id than the turn if it spans several turns."""
+        self._saga_of_turn[turn] = view.transaction or view.id
         self.table.put(f"turn/{turn}", view.shown(with_errors=self.with_errors))
 
     async def _read_words(self) -> None:
@@ -193,11 +224,15 @@ async def find(call: Call, name: str, permission: Permission, *, must_exist: boo
     """
     session = NAME.validate_python(name)
     owner = await owner_of_session(call.site.client, session)
-    # Another user's id is refused also if it is unused: the answer must not tell which conversations they have.
-    foreign = re.search(r"\.[0-9a-f]{24}$", session) and not session.endswith(_suffix(call.user))
-    if owner is None and not must_exist and not foreign:
+    # Another user's id is refused even if it is unused: the answer must not tell which conversations they have.
+    has_owner_suffix = re.search(r"\.[0-9a-f]{24}$", session) is not None
+    is_foreign_id = has_owner_suffix and not session.endswith(_suffix(call.user))
+
+    if owner is None and not must_exist and not is_foreign_id:
+        # No conversation has exactly this id, so it is a name among the user's own conversations.
         name = name_of(session, call.user)
-        session = (name if len(name) <= _LONGEST_NAME else _digest(name)) + _suffix(call.user)
+        stem = name if len(name) <= _LONGEST_NAME else _digest(name)
+        session = stem + _suffix(call.user)
         owner = await owner_of_session(call.site.client, session) or call.user.principal
     call.user.check(permission, owner, f"conversation {name!r}")
     return session
@@ -215,13 +250,15 @@ async def chat_of(call: Call, name: str) -> Chat:
         Denied: The conversation is another user's, or the user has sent too many messages.
         SessionClosed: It began with another graph.
     """
-    chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
+    session = await find(call, name, Permission.CHAT)
+    chat = replace(call.site.template, session=session, tenant=call.user.tenant)
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
     await chat.check_unchanged(name)
     return chat
 
 
 def _suffix(user: User) -> str:
+    """Return the end of the ids of a user's conversations, which keeps them apart from those of other users."""
     return "." + _digest(f"{user.tenant}/{user.name}")
 
 

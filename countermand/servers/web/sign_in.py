@@ -1,4 +1,8 @@
-"""Browser sign-in. The cookie holds a session that this server has signed, and that counts while it is listed."""
+"""Browser sign-in, with a token or through an identity provider.
+
+Either way, the browser gets a cookie with its user and a session id, signed by this server. A signature alone could not
+be withdrawn, so the id is also listed in the database (``SignIns``), and the cookie is valid only while it is listed.
+"""
 
 import asyncio
 import hmac
@@ -29,7 +33,10 @@ SESSION_SECONDS = 8 * 3600
 """How long a sign-in lasts. Until it ends, a change of the user's role at the provider has no effect on the page."""
 
 _SIGN_IN_SECONDS = 600
-_SESSION, _SIGN_IN = "countermand", "countermand_sign_in"
+
+# The names of the cookies: for a session, and for an attempt to sign in at the provider.
+_SESSION = "countermand"
+_SIGN_IN = "countermand_sign_in"
 
 HEADERS = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -65,7 +72,9 @@ async def user_of(site: Site, request: Request) -> User:
 
 
 def _session_of(site: Site, request: Request) -> _Session | None:
-    return _verified(site, request.cookies.get(_cookie_name(site, request, _SESSION), ""), _Session)
+    """Return the session in a request's cookie, if this server has signed it. It may have ended since."""
+    cookie = request.cookies.get(_cookie_name(site, request, _SESSION), "")
+    return _verified(site, cookie, _Session)
 
 
 def _current_user(site: Site, session: _Session) -> User | None:
@@ -73,7 +82,9 @@ def _current_user(site: Site, session: _Session) -> User | None:
     if session.token is None:
         return session.user if site.access.provider else None
     user = site.access.users.get(session.token)
-    return user and user.model_copy(update={"expires": session.user.expires})
+    if user is None:
+        return None
+    return user.model_copy(update={"expires": session.user.expires})
 
 
 async def methods(site: Site, _request: Request) -> Response:
@@ -85,7 +96,9 @@ async def with_token(site: Site, request: Request) -> Response:
     """Exchange a valid bearer token for a session. A browser sends its cookie by itself, and no script can read it."""
     user = await site.access.identify(_bearer(request))
     digest = token_hash(_bearer(request))
-    return await _with_session(JSONResponse({}), site, request, user, digest if digest in site.access.users else None)
+    # A session that began with a static token must end when that token is removed. A JWT is in no such list.
+    static_token = digest if digest in site.access.users else None
+    return await _with_session(JSONResponse({}), site, request, user, static_token)
 
 
 async def to_provider(site: Site, request: Request) -> Response:
@@ -114,6 +127,7 @@ async def sign_out(site: Site, request: Request) -> Response:
 
 
 async def _with_session(response: Response, site: Site, request: Request, user: User, token: str | None) -> Response:
+    """Begin a session, and add its cookie to a response. The session ends no later than the user's token."""
     # The browser loses its earlier cookie, and could no longer end that session.
     await _end_session(site, request)
     expires = min(time.time() + SESSION_SECONDS, user.expires or math.inf)
@@ -129,8 +143,12 @@ async def _end_session(site: Site, request: Request) -> None:
 
 
 async def _returned_user(site: Site, request: Request) -> User:
-    provider, answer = _provider(site), request.query_params
-    attempt = _verified(site, request.cookies.get(_cookie_name(site, request, _SIGN_IN), ""), SignIn)
+    """Return the user whom the provider has sent back with a code. Raises ``Denied``."""
+    provider = _provider(site)
+    answer = request.query_params
+    cookie = request.cookies.get(_cookie_name(site, request, _SIGN_IN), "")
+    attempt = _verified(site, cookie, SignIn)
+    # The state proves that this browser began the sign-in. Otherwise a link could sign a victim in as someone else.
     if attempt is None or not hmac.compare_digest(attempt.state.encode(), answer.get("state", "").encode()):
         raise NotSignedIn("this sign-in has expired, or began in another browser: open the page again")
     if "code" not in answer:
@@ -155,10 +173,12 @@ def _cookie_name(site: Site, request: Request, name: str) -> str:
 
 
 def _with_cookie(response: Response, site: Site, request: Request, name: str, value: str, *, seconds: int) -> Response:
-    # The provider's redirect comes from another website, and must carry the attempt.
+    """Set a cookie that no script can read. With ``seconds=0``, the browser deletes it."""
+    # The provider's redirect comes from another website, and must carry the cookie of the attempt.
     same_site: Literal["lax", "strict"] = "lax" if name == _SIGN_IN else "strict"
     full_name = _cookie_name(site, request, name)
-    response.set_cookie(full_name, value, max_age=seconds, httponly=True, samesite=same_site, secure=full_name != name)
+    uses_tls = full_name != name
+    response.set_cookie(full_name, value, max_age=seconds, httponly=True, samesite=same_site, secure=uses_tls)
     return response
 
 
@@ -173,6 +193,7 @@ def _signed(site: Site, value: BaseModel, seconds: int) -> str:
 
 
 def _verified(site: Site, cookie: str, model: type[ModelT]) -> ModelT | None:
+    """Return the value in a cookie from ``_signed``; None if the cookie is missing, forged or expired."""
     with suppress(JoseError, ValueError, TypeError):
         claims = jwt.decode(cookie, _key(site, model), algorithms=["HS256"]).claims
         if claims["exp"] > time.time():
@@ -213,10 +234,13 @@ class SameOrigin:
         await app(scope, receive, send_with_headers)
 
     def _problem(self, headers: Headers) -> str:
+        """Return why a request is rejected; empty if it is not."""
         host = headers.get("host", "")
-        if re.sub(r":\d+$", "", host).strip("[]").lower() not in self._hosts:
+        # Without the port, and without the brackets of an IPv6 address.
+        host_name = re.sub(r":\d+$", "", host).strip("[]").lower()
+        if host_name not in self._hosts:
             return f"unknown host {host!r}: start the server with --allow-host for this name"
-        # Browsers send it with every request that may have an effect; other clients send none.
+        # Browsers send an origin with every request that may have an effect; other clients send none.
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2] != host:
             return "requests from other websites are not allowed"

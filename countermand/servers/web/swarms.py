@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from contextlib import aclosing
+from typing import NamedTuple
 
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowExecutionStatus
@@ -29,6 +30,7 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
     """Publish the newest swarms with their status."""
     query = f"WorkflowType = 'Swarm' AND {owner_query(scope)}"
     newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]
+    # A batch may have several runs. From the oldest to the newest, so that the newest run's status is the one kept.
     running = {
         execution.id.removeprefix(SWARM): execution.status is WorkflowExecutionStatus.RUNNING
         for execution in reversed(newest)
@@ -42,7 +44,8 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
             return None
         if known is None:
             return None
-        return {**_status(known if isinstance(known, SwarmStatus) else status_of(known)), "live": running[batch]}
+        status = known if isinstance(known, SwarmStatus) else status_of(known)
+        return {**_status(status), "live": running[batch]}
 
     described = await bounded_gather(describe, reversed(running))
     table.put("swarms", [row for row in described if row])
@@ -51,14 +54,41 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 async def follow_batch(client: Client, batch: str, table: Table) -> None:
     """Keep publishing a swarm's ``status``, a ``line/<place>`` for each ended line, and ``failures`` at the end."""
     while True:
-        await _follow(client, batch, table)
-        # It has ended or paused; an operator may resume it.
+        await _follow_until_stopped(client, batch, table)
+        # The batch has ended or paused; an operator may resume it.
         await asyncio.sleep(2)
 
 
-async def _follow(client: Client, batch: str, table: Table) -> None:
-    loop = asyncio.get_running_loop()
-    ends: deque[tuple[float, int]] = deque()
+class _Sample(NamedTuple):
+    """How many attempts at a batch's lines had ended by a time of the event loop."""
+
+    time: float
+    attempts: int
+
+
+class _Rate:
+    """Measures a batch's speed over the last ``RATE_WINDOW`` seconds."""
+
+    def __init__(self) -> None:
+        self._samples: deque[_Sample] = deque()
+
+    def per_minute(self, attempts: int) -> float:
+        """Note how many attempts have ended by now, and return how many end in a minute."""
+        newest = _Sample(asyncio.get_running_loop().time(), attempts)
+        self._samples.append(newest)
+        while newest.time - self._samples[0].time > RATE_WINDOW:
+            self._samples.popleft()
+
+        oldest = self._samples[0]
+        seconds = newest.time - oldest.time
+        if not seconds:
+            return 0
+        return 60 * (newest.attempts - oldest.attempts) / seconds
+
+
+async def _follow_until_stopped(client: Client, batch: str, table: Table) -> None:
+    """Publish a batch's progress until it ends or pauses, and then its failures."""
+    rate = _Rate()
     lines = None
     async with aclosing(swarms.watch(client, batch)) as watched:
         async for status, ended in watched:
@@ -66,27 +96,21 @@ async def _follow(client: Client, batch: str, table: Table) -> None:
                 lines = await load_lines(client, status.batch)
             for attempt in ended:
                 line = lines[attempt.place]
-                table.put(
-                    f"line/{attempt.place}",
-                    {
-                        "number": line.number,
-                        "id": line.id,
-                        "text": line.text,
-                        "state": attempt.state,
-                        "attempt": attempt.attempt,
-                        "saga": saga_id(batch, line, attempt.attempt),
-                    },
-                )
-            ends.append((loop.time(), status.attempts))
-            while ends[-1][0] - ends[0][0] > RATE_WINDOW:
-                ends.popleft()
-            seconds = ends[-1][0] - ends[0][0]
-            rate = 60 * (ends[-1][1] - ends[0][1]) / seconds if seconds else 0
-            table.put("status", {**_status(status), "rate": round(rate)})
+                row: JsonObject = {
+                    "number": line.number,
+                    "id": line.id,
+                    "text": line.text,
+                    "state": attempt.state,
+                    "attempt": attempt.attempt,
+                    "saga": saga_id(batch, line, attempt.attempt),
+                }
+                table.put(f"line/{attempt.place}", row)
+            table.put("status", {**_status(status), "rate": round(rate.per_minute(status.attempts))})
+
     try:
         report = await read_report(client, batch)
     except RPCError:
-        return  # Its lines are no longer stored.
+        return  # The batch's lines are no longer stored.
     table.put("failures", [as_json(failure) for failure in report.failures])
 
 

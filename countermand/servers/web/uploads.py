@@ -1,7 +1,8 @@
 """Batch files from the page: checked first, then started.
 
 A tenant's batch is identified by its file's name. So a file that is uploaded again, also with corrections or by a
-colleague, runs only the lines that have not had their effects. With an ``Idempotency-Key``, that identifies it.
+colleague, runs only the lines that have not had their effects. If the request has an ``Idempotency-Key``, that key
+identifies the batch instead.
 """
 
 import asyncio
@@ -51,14 +52,18 @@ async def check(call: Call, upload: Upload) -> JsonValue:
 
 async def start(call: Call, upload: Upload) -> JsonValue:
     """Run the file with the server's graph and model, unless any of its lines is invalid."""
-    batch, chat = await _read(call, upload), call.site.template
+    batch = await _read(call, upload)
     if batch.bad:
         first = batch.bad[0]
         raise BatchInvalid(f"{upload.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
+
+    chat = call.site.template
     batch_id = await _batch_id(call, upload, batch)
+    # A batch that does not exist yet will be this user's.
     owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
+
     state = SwarmState(
         batch=split_into_pages(batch_id, batch.lines).ref,
         file=upload.name,
@@ -68,10 +73,8 @@ async def start(call: Call, upload: Upload) -> JsonValue:
         options=chat.options,
     )
     queue = swarms.queue_of_swarms(chat.task_queue)
-    return {
-        "batch": batch_id,
-        "started": await swarms.start(chat.client, batch_id, batch.lines, state, task_queue=queue),
-    }
+    started = await swarms.start(chat.client, batch_id, batch.lines, state, task_queue=queue)
+    return {"batch": batch_id, "started": started}
 
 
 async def check_policy(call: Call, batch_id: str) -> None:
@@ -88,21 +91,30 @@ async def check_policy(call: Call, batch_id: str) -> None:
 
 
 async def _read(call: Call, upload: Upload) -> Batch:
+    """Parse an uploaded file. Unlike on the command line, a line may choose neither its model nor its attempts."""
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
     file = io.BytesIO(upload.content.encode())
     batch = await asyncio.to_thread(read_batch, file, pack_of(call.site.client), name=upload.name)
-    widening = [
-        BadLine(number=line.number, field=field, reason="the server chooses it: remove this field")
-        for line in batch.lines
-        for field, value in (("model", line.model), ("max_attempts", line.max_attempts))
-        if value is not None
-    ]
-    return Batch(lines=batch.lines, bad=tuple(sorted([*batch.bad, *widening], key=lambda line: line.number)))
+
+    bad = list(batch.bad)
+    reason = "the server chooses it: remove this field"
+    for line in batch.lines:
+        if line.model is not None:
+            bad.append(BadLine(number=line.number, field="model", reason=reason))
+        if line.max_attempts is not None:
+            bad.append(BadLine(number=line.number, field="max_attempts", reason=reason))
+    bad.sort(key=lambda line: line.number)
+    return Batch(lines=batch.lines, bad=tuple(bad))
 
 
 async def _batch_id(call: Call, upload: Upload, batch: Batch) -> str:
+    """Return the id of an upload's batch: by the request's idempotency key, or else by its tenant and file name."""
     if key := key_of(call):
-        chat, user = call.site.template, call.user.principal
-        return await swarms.batch_of_request(chat.client, key, batch.lines, application=chat.task_queue, principal=user)
+        chat = call.site.template
+        return await swarms.batch_of_request(
+            chat.client, key, batch.lines, application=chat.task_queue, principal=call.user.principal
+        )
+    # The stem is for readers, and the digest keeps tenants apart. Together they fit an id of 64 characters.
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", PurePath(upload.name).stem)[:39]
-    return f"{stem}-{hashlib.sha256(f'{call.user.tenant}/{upload.name}'.encode()).hexdigest()[:24]}"
+    digest = hashlib.sha256(f"{call.user.tenant}/{upload.name}".encode()).hexdigest()[:24]
+    return f"{stem}-{digest}"

@@ -40,7 +40,8 @@ from countermand.servers.access.users import owner_of_session
 _EARLIER_TURNS = 10
 
 _PARSER = MarkdownIt("commonmark", {"html": False}).enable(["table", "strikethrough"])
-_MAX_CHARACTERS, _MAX_DEPTH = 50_000, 20
+_MAX_CHARACTERS = 50_000
+_MAX_DEPTH = 20
 
 
 class UndoView(Frozen):
@@ -114,30 +115,42 @@ class SagaView(Frozen):
         """Return the view as JSON values. Without ``with_errors``, as for customers, exception texts are removed."""
         if with_errors:
             return as_json(self)
-        plain = {
-            "cause": self.cause and self.cause.for_customer(self.transaction or self.id),
-            "residuals": tuple(residual.for_customer() for residual in self.residuals),
-            "steps": tuple(step if step.refused else step.model_copy(update={"message": ""}) for step in self.steps),
-        }
-        return as_json(self.model_copy(update=plain))
+        cause = self.cause.for_customer(self.transaction or self.id) if self.cause else None
+        residuals = tuple(residual.for_customer() for residual in self.residuals)
+        # A tool's own refusal, such as "sold out", is meant for the user. Any other message may be an exception's.
+        steps = tuple(step if step.refused else step.model_copy(update={"message": ""}) for step in self.steps)
+        return as_json(self.model_copy(update={"cause": cause, "residuals": residuals, "steps": steps}))
 
 
 def step_views(
     tools: Toolset, recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
 ) -> tuple[StepView, ...]:
     """Build the step views from a saga's histories and its report, which adds waiting approvals and lock waits."""
-    by_no = {step.no: step for step in recorded}
-    reported = {step.no: step for step in report.steps} if report else {}
-    waiting = {request.id: request for request in report.approvals} if report else {}
+    in_history = {step.no: step for step in recorded}
+    in_report = {step.no: step for step in report.steps} if report else {}
     lock_waits = {wait.step_no: wait.redacted() for wait in report.lock_waits} if report else {}
-    asks = {no: waiting.pop(without_execution(step.key), None) for no, step in reported.items()}
-    # An application's call becomes a step only after its approval.
-    asks.update(enumerate(waiting.values(), start=max([0, *by_no, *reported]) + 1))
-    views = (
-        _step_view(tools, no, by_no.get(no), reported.get(no), asks.get(no), attempts=attempts.get(no, 1))
-        for no in sorted(by_no.keys() | asks.keys())
-    )
-    return tuple(view.model_copy(update={"lock_wait": lock_waits.get(view.no)}) for view in views)
+    last_no = max([*in_history, *in_report], default=0)
+    approvals = _approvals_by_step(report, last_no) if report else {}
+
+    views: list[StepView] = []
+    for no in sorted({*in_history, *in_report, *approvals}):
+        view = _step_view(
+            tools, no, in_history.get(no), in_report.get(no), approvals.get(no), attempts=attempts.get(no, 1)
+        )
+        views.append(view.model_copy(update={"lock_wait": lock_waits.get(no)}))
+    return tuple(views)
+
+
+def _approvals_by_step(report: SagaReport, last_no: int) -> dict[int, ApprovalRequest]:
+    """Return the approvals for which a saga waits, by the number of the step at which each is shown."""
+    unmatched = {request.id: request for request in report.approvals}
+    by_step: dict[int, ApprovalRequest] = {}
+    for step in report.steps:
+        if request := unmatched.pop(without_execution(step.key), None):
+            by_step[step.no] = request
+    # An application's call becomes a step only after its approval. Until then it is shown after the last step.
+    by_step.update(enumerate(unmatched.values(), start=last_no + 1))
+    return by_step
 
 
 def _step_view(
@@ -149,29 +162,59 @@ def _step_view(
     *,
     attempts: int,
 ) -> StepView:
-    name = next((source.tool for source in (recorded, report, approval) if source), "")
+    """Merge what is known of one step. The history has a step only once its call was scheduled."""
+    source = recorded or report or approval
+    name = source.tool if source else ""
     tool = tools.find(name)
-    result = recorded.result if recorded else None
-    return StepView(
+    # First, what is known without the history.
+    view = StepView(
         no=no,
         tool=name,
-        agent=recorded.call.agent if recorded else report.agent if report else None,
-        rule=recorded.call.rule if recorded else approval.rule if approval else "",
+        agent=report.agent if report else None,
+        rule=approval.rule if approval else "",
         effect=tool.effect if tool else None,
-        args=without_secrets(recorded.args if recorded else approval.args if approval else {}),
-        result=without_secrets(result) if result else None,
-        message=recorded.message if recorded else "",
-        outcome=report.outcome if report else recorded.outcome if recorded and recorded.ended else None,
+        args=without_secrets(approval.args) if approval else {},
+        result=None,
+        message="",
+        outcome=report.outcome if report else None,
         attempts=attempts,
-        probe=recorded.probe if recorded else None,
-        money=str((recorded and amount_of(recorded, tools)) or (approval and approval.cost) or ""),
-        started=recorded.started if recorded else None,
-        ended=recorded.ended if recorded else None,
+        probe=None,
+        money=str(approval.cost) if approval and approval.cost else "",
+        started=None,
+        ended=None,
         undo=_undo_view(tool, recorded, report),
         approval=approval,
-        pending=recorded.pending if recorded and not recorded.undo_no and not (report and report.outcome) else None,
         queued=report is not None and report.queued,
-        refused=recorded is not None and recorded.outcome is Outcome.REFUSED and not recorded.undo_no,
+    )
+    if recorded is None:
+        return view
+    return _with_history(view, recorded, tools, is_reported=report is not None)
+
+
+def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_reported: bool) -> StepView:
+    """Fill in what the history has of a step. Only for the outcome is the saga's report preferred."""
+    outcome = view.outcome
+    if not is_reported and recorded.ended:
+        outcome = recorded.outcome
+    undo_has_begun = bool(recorded.undo_no)
+    may_be_pending = view.outcome is None and not undo_has_begun
+    amount = amount_of(recorded, tools)
+    return view.model_copy(
+        update={
+            "agent": recorded.call.agent,
+            "rule": recorded.call.rule,
+            "args": without_secrets(recorded.args),
+            "result": without_secrets(recorded.result) if recorded.result else None,
+            "message": recorded.message,
+            "outcome": outcome,
+            "probe": recorded.probe,
+            "money": str(amount) if amount else view.money,
+            "started": recorded.started,
+            "ended": recorded.ended,
+            "pending": recorded.pending if may_be_pending else None,
+            # Once an undo has begun, the message may be that undo's error.
+            "refused": recorded.outcome is Outcome.REFUSED and not undo_has_begun,
+        }
     )
 
 
@@ -214,36 +257,55 @@ def without_secrets(value: JsonObject) -> JsonObject:
 async def subjects_of(client: Client, saga_id: str, args: JsonObject) -> tuple[Subject, ...]:
     """Return the earlier tool results that introduced the ids in ``args``, following ids transitively; oldest first.
 
-    They come from tools, never from a model, which could describe one purchase and make another.
+    For ``pay(quote_id="q1")``, that is the result of the call that returned ``q1``, which has the item and its price.
+    The results come from tools, never from a model, which could describe one purchase and make another.
     """
-    wanted, subjects = _ids(args), list[Subject]()
+    unexplained = _ids(args)
+    subjects: list[Subject] = []
     async with aclosing(_steps_backwards(client, saga_id)) as steps:
-        while wanted and (step := await anext(steps, None)):
-            if step.result and (introduced := wanted & (_ids(step.result) - _ids(step.args))):
+        while unexplained:
+            step = await anext(steps, None)
+            if step is None:
+                break
+            if not step.result:
+                continue
+            # A result that only repeats an id from its own arguments has not introduced that id.
+            introduced = unexplained & (_ids(step.result) - _ids(step.args))
+            if introduced:
                 subjects.insert(0, Subject(tool=step.tool, result=without_secrets(step.result)))
-                wanted = (wanted - introduced) | _ids(step.args)
+                unexplained = (unexplained - introduced) | _ids(step.args)
     return tuple(subjects)
 
 
 def _ids(fields: JsonObject) -> set[tuple[str, str]]:
-    return {
-        (kind, str(id_))
-        for name, value in fields.items()
-        if (kind := kind_of(name))
-        for id_ in (value if isinstance(value, list) else [value])
-    }
+    """Return the ids among a call's arguments or in its result, each as its kind and its value."""
+    ids: set[tuple[str, str]] = set()
+    for name, value in fields.items():
+        if kind := kind_of(name):
+            values = value if isinstance(value, list) else [value]
+            ids.update((kind, str(each)) for each in values)
+    return ids
 
 
 async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[RecordedStep]:
-    """The steps of a saga, and of the earlier turns of its conversation."""
-    sagas = [saga_id]
-    turn = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
-    if turn and await owner_of_session(client, turn[1]):
-        sagas += [f"{turn[1]}/{turn[2]}{number}" for number in range(int(turn[3]) - 1, 0, -1)[:_EARLIER_TURNS]]
-    for saga in sagas:
+    """Yield the steps of a saga, and then those of the earlier turns of its conversation, newest first."""
+    for saga in [saga_id, *await _earlier_sagas(client, saga_id)]:
         if history := await if_found(client.get_workflow_handle(saga).fetch_history()):
             for step in reversed(await recorded_steps(history.events, client.data_converter)):
                 yield step
+
+
+async def _earlier_sagas(client: Client, saga_id: str) -> list[str]:
+    """Return the ids that the sagas of the last earlier turns would have, newest first; none outside a conversation."""
+    found = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
+    if found is None:
+        return []
+    session, kind, turn = found.groups()
+    if not await owner_of_session(client, session):
+        # The id only looks like a turn's.
+        return []
+    earlier_turns = range(int(turn) - 1, 0, -1)[:_EARLIER_TURNS]
+    return [f"{session}/{kind}{number}" for number in earlier_turns]
 
 
 # A model's Markdown as a tree of harmless elements. The page never parses markup, and loads no image.
@@ -251,12 +313,15 @@ async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[Recor
 
 def as_elements(text: str) -> list[JsonValue]:
     """Parse Markdown into strings and ``[tag, attributes, *children]`` lists. Too long or deep input stays text."""
-    tokens = _PARSER.parse(text) if len(text) <= _MAX_CHARACTERS else None
-    if tokens is None or any(inline.level > _MAX_DEPTH for token in tokens for inline in token.children or ()):
+    if len(text) > _MAX_CHARACTERS:
         return [text]
-    for token in tokens:
-        for inline in token.children or ():
-            inline.children = None  # an image's description, which can be nested without a limit
+    tokens = _PARSER.parse(text)
+    inlines = [inline for token in tokens for inline in token.children or ()]
+    # The tree is built by recursion, which hostile text must not exhaust.
+    if any(inline.level > _MAX_DEPTH for inline in inlines):
+        return [text]
+    for inline in inlines:
+        inline.children = None  # Only an image has any: its description, which can be nested without a limit.
     return _children(SyntaxTreeNode(tokens))
 
 
@@ -265,6 +330,7 @@ def _children(node: SyntaxTreeNode) -> list[JsonValue]:
 
 
 def _elements(node: SyntaxTreeNode) -> list[JsonValue]:
+    """Convert one node of Markdown. A link to an unsafe address, such as ``javascript:``, keeps only its text."""
     target = str(node.attrs.get("href", ""))
     element: JsonValue
     match node.type:
