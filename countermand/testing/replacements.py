@@ -5,7 +5,7 @@ Now the tool returns ``{"order_id": 42, "price": 100}``. ``learn`` compares the 
 that 41 has become 42. ``apply`` then turns the recorded call into ``pay(order_id=42)``.
 
 Not every difference is a generated value: a price of 120 would be a real change, and ``learn`` would report that the
-results differ. Results have no schema here, so the two are told apart by a value's form and by the words around it.
+results differ. Results have no schema here, so a value is judged by its form and by the words around it.
 """
 
 import json
