@@ -26,7 +26,8 @@ from countermand import Limit, Money, compensable
 from countermand.saga.audit.entries import SagaEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.runs import ClosedSaga
-from countermand.saga.locks.service import LocksWorkflow, Release, Request, shard_of
+from countermand.saga.locks.service import LocksWorkflow, shard_of
+from countermand.saga.locks.table import Release, Request
 from countermand.saga.model.retries import APPEND
 from countermand.saga.policy.daily_limits import LimitsInput, Reservation, reserve
 from countermand.saga.records.statements import write

@@ -150,7 +150,7 @@ def refusal_after_answer(request: CallRequest, state: CallState) -> str:
     step = state.step
     if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
         return ""
-    was_tried = step.attempts is not None and not step.not_called
+    was_tried = step.activity is not None and not step.not_called
     was_rejected = request.approved is False
     return step.failure.message if was_tried or was_rejected else ""
 

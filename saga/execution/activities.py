@@ -1,10 +1,25 @@
-"""A tool's forward call, undo, probe, read and price as Temporal activities."""
+"""A tool's code as Temporal activities, which run in the worker. ``activity_calls`` schedules them.
+
+Each function that a tool declares becomes an activity. A tool ``book`` may have these::
+
+    book            makes the call
+    (its undo)      undoes the call; one undo may serve several tools
+    book.probe      asks the provider whether the call took effect
+    book.read       reads the object that the call is about to update
+    book.preview    says what a revocation's undo would find
+    book.price      says what the call would cost
+    book.owns       asks the application whether the user owns the call's ids
+
+A refusal must be certain, so only ``ToolRefused`` makes a call count as refused. After any other exception, and after
+a timeout, the call may have had its effect.
+"""
 
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Any, Literal
@@ -14,8 +29,18 @@ from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from countermand.saga.execution.attempts import Attempts
-from countermand.saga.execution.evidence import check_environment, restored, undo_on_evidence, verified_undo
-from countermand.saga.history.runs import read_closed, read_left_out
+from countermand.saga.execution.evidence import check_environment, judge_restore, undo_on_evidence, verified_undo
+from countermand.saga.execution.results import (
+    Unrecordable,
+    failure_of,
+    recordable_snapshot,
+    recorded_args,
+    recorded_result,
+    result_for_undo,
+    result_payload,
+)
+from countermand.saga.history.runs import Payloads, read_closed, read_left_out
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
     NOT_CALLED,
@@ -38,7 +63,6 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
-    AtLeastPartlyDone,
     LogBehind,
     NotCalled,
     NotStarted,
@@ -54,10 +78,9 @@ from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, json_bytes, over_limit, truncated
+from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import (
-    JSON_OBJECT,
     Effect,
     JsonObject,
     Outcome,
@@ -67,15 +90,11 @@ from countermand.saga.model.types import (
     StepContext,
 )
 from countermand.saga.model.values import (
-    UNRECORDED,
-    check_result,
     load,
-    load_recorded,
-    violation,
     well_formed,
     well_formed_texts,
 )
-from countermand.saga.model.wording import as_one_line, for_developer
+from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 _LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
@@ -100,8 +119,11 @@ Watcher = Callable[[StepContext, Phase], Awaitable[None]]
 Activity = Callable[..., Any]
 
 
-class Unrecordable(ValueError):
-    """A result can't be stored in a payload, or could not be read back. A retry would change nothing."""
+@dataclass
+class _Ending:
+    """The phase that a watcher gets if the attempt raises no exception."""
+
+    phase: Phase = "done"
 
 
 def activities_of(
@@ -134,132 +156,65 @@ def activities_of(
 
 
 def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Activity:
-    may_land_late = not tool.fenced and tool.effect is not Effect.READ
-
-    async def attempt(call: StepContext, args: BaseModel) -> JsonObject:
-        return result_payload(tool, await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args)))
+    """The activity that makes a tool's call."""
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
         call = _this_attempt(step.call, step.snapshot, repeated=step.repeated)
-        # A retry may wait for an earlier attempt that hangs, which is its provider's time.
-        timed = _attempt(attempts, tool.execution.timeout, may_wait=call.attempt == 1)
-        async with _watched(watcher, call) as ended, timed:
-            work, result, failure = attempt(call, load(tool.args, step.args)), None, None
-            try:
-                result = await (attempts.follow(tool, call, work) if may_land_late else work)
-            except StillPending as accepted:
-                return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
-            except NotStarted as error:
-                failure = CallFailure(message=str(error), outcome=Outcome.REFUSED, busy=True)
-                ended("refused")
-            except (PartlyDone, PresumedRefusal, Unrecordable) as error:
-                result, failure = _failed(tool, error)
-                ended("refused" if failure.kind is CauseKind.REFUSED else "failed")
-        snapshot = None
-        if tool.tracking and result is not None and failure is None:
-            snapshot = await _read_after(tool, tool.tracking, call, step.args, result, attempts=attempts)
-        return StepOutput(result=result, attempt=call.attempt, snapshot=snapshot, failure=failure)
+        # Only a first attempt gets extra time to start. If a retry has to wait, that may be for an earlier attempt
+        # which hangs at the provider, and the provider's time counts against the timeout.
+        is_first_attempt = call.attempt == 1
+        async with (
+            _watched(watcher, call) as ending,
+            _attempt(attempts, tool.execution.timeout, may_wait=is_first_attempt),
+        ):
+            output = await _answer_of(tool, call, load(tool.args, step.args), attempts)
+            if output.failure is not None:
+                ending.phase = "refused" if output.failure.kind is CauseKind.REFUSED else "failed"
+
+        if tool.tracking is None or output.result is None or output.failure is not None:
+            return output
+        snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, attempts=attempts)
+        return StepOutput(result=output.result, attempt=call.attempt, snapshot=snapshot)
 
     return forward
 
 
-def _read(
-    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], attempts: Attempts
-) -> Activity:
-    @activity.defn(name=read_name(tool))
-    async def read(step: StepInput) -> Snapshot:
-        async with _attempt(attempts):
-            return _recordable(await before(_this_attempt(step.call), load(tool.args, step.args)))
-
-    return read
-
-
-async def _read_after(
-    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, attempts: Attempts
-) -> Snapshot | None:
-    """Read the object of a call that has answered. No failure may lose that answer: an undo can do without this."""
+async def _answer_of(tool: AnyTool, call: StepContext, args: BaseModel, attempts: Attempts) -> StepOutput:
+    """Make one attempt at a call. An error that the saga has to handle, and Temporal must not retry, is an answer."""
+    # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
+    may_land_late = not tool.fenced and tool.effect is not Effect.READ
     try:
-        async with _attempt(attempts, _READ_AFTER_WITHIN):
-            snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
-            return snapshot and _recordable(snapshot)
-    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
-        activity.logger.warning("the object of %s can't be read after its call: %s", tool.name, as_one_line(error))
-        return None
+        if may_land_late:
+            result = await attempts.follow(tool, call, _call_tool(tool, call, args))
+        else:
+            result = await _call_tool(tool, call, args)
+    except StillPending as accepted:
+        return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
+    except NotStarted as error:
+        # This process was too busy to start the code. The saga tries again, as if the provider were busy.
+        failure = CallFailure(message=str(error), outcome=Outcome.REFUSED, busy=True)
+        return StepOutput(result=None, attempt=call.attempt, failure=failure)
+    except (PartlyDone, PresumedRefusal, Unrecordable) as error:
+        return StepOutput(result=result_for_undo(tool, error), attempt=call.attempt, failure=failure_of(tool, error))
+    return StepOutput(result=result, attempt=call.attempt)
 
 
-def _recordable(snapshot: Snapshot) -> Snapshot:
-    """Raise ``ToolRefused`` unless a payload can hold a snapshot exactly."""
-    fields = snapshot.model_dump()
-    if why := over_limit("object", json_bytes(fields), MAX_BYTES, "choose fewer with fields=") or violation(fields):
-        raise ToolRefused(for_developer("its object can't be recorded", why))
-    return snapshot
-
-
-def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> tuple[JsonObject | None, CallFailure]:
-    """Convert a call's error into the result to pass to its undo, and a ``CallFailure``."""
-    failure = CallFailure(message=masked_refusal(well_formed(str(error))))
-    if isinstance(error, PresumedRefusal):
-        outcome = Outcome.UNKNOWN if tool.undo and tool.undoes_by_key else Outcome.REFUSED
-        return None, failure.model_copy(
-            update={"outcome": outcome, "busy": error.busy, "retry_after": error.retry_after}
-        )
-    if tool.effect is Effect.READ:
-        failure = failure.model_copy(update={"outcome": Outcome.REFUSED})
-    if isinstance(error, Unrecordable):
-        return UNRECORDED, failure.model_copy(update={"kind": CauseKind.LIMIT})
-    if isinstance(error, AtLeastPartlyDone):
-        failure = failure.model_copy(update={"kind": CauseKind.UNKNOWN})
-    if not isinstance(error.result, BaseModel):
-        # With a result, the undo knows that the call had an effect, and doubts a "nothing to undo".
-        return UNRECORDED if tool.undoes_by_key else None, failure
-    try:
-        return result_payload(tool, error.result), failure
-    except Unrecordable:
-        return UNRECORDED, failure
-
-
-def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
-    """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
-    try:
-        if type(result) is not tool.result:
-            # The further fields of a subclass would look like ones that a later release has lost.
-            result = load(tool.result, result.model_dump(mode="json", by_alias=False))
-        payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json", by_alias=False)))
-        check_result(result, payload)
-    except ValueError as error:
-        raise Unrecordable(f"its result can't be kept: {as_one_line(error)}") from error
-    why = over_limit("result", json_bytes(payload), tool.execution.max_bytes)
-    if why is None and activity.client().data_converter.external_storage is None:
-        why = over_limit("result", json_bytes(payload), LARGEST_MAX_BYTES, "without an external storage")
-    if why is not None:
-        raise Unrecordable(why)
-    return payload
-
-
-def _readable_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
-    """A step's result; None if it was not recorded, or can't be read and the undo finds the effect by its key.
-
-    pydantic writes NaN and Infinity as null, and another version of the tool may have returned other fields.
-    """
-    try:
-        return None if result == UNRECORDED else load_recorded(tool.result, result)
-    except ValueError as error:
-        if not tool.undoes_by_key:
-            raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
-        activity.logger.warning("undone without its result, which can't be read: %s", as_one_line(error))
-        return None
-
-
-def _recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
-    try:
-        return load_recorded(tool.args, args)
-    except ValueError as error:
-        raise ToolRefused(f"the call's arguments can't be read: {as_one_line(error)}") from error
+async def _call_tool(tool: AnyTool, call: StepContext, args: BaseModel) -> JsonObject:
+    """Run the tool's code, with the precautions of a retry if there was an earlier attempt."""
+    if call.attempt == 1:
+        result = await tool.forward(call, args)
+    else:
+        result = await _retry(tool, call, args)
+    return result_payload(tool, result)
 
 
 async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
-    """Retry a call, unless the probe finds an earlier attempt's result. That attempt may still be running."""
+    """Retry a call, unless the probe finds an earlier attempt's result.
+
+    That attempt may still be running. So no refusal that a retry gets proves that the call has no effect, and each is
+    raised as ``ToolUnavailable``, which leaves the outcome unknown.
+    """
     if tool.probe:
         try:
             probed = await tool.probe(call, args)
@@ -268,9 +223,11 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
             raise ToolUnavailable(f"the probe for an earlier attempt was refused: {error}") from error
         if probed.answer is ProbeAnswer.LANDED and probed.result is not None:
             return probed.result
-        if (attempt := asyncio.current_task()) and attempt.cancelling():
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
             # A probe in a thread outlasts the cancel, and nothing would cancel or time out the call after it.
             raise ToolUnavailable("not called again: the attempt was given up while its probe ran")
+
     if not tool.repeatable:
         raise ToolUnavailable("not called again: the tool is not idempotent, and an earlier attempt may take effect")
     try:
@@ -283,12 +240,43 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
         raise ToolUnavailable(message, retry_after=pause) from error
 
 
+def _read(
+    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], attempts: Attempts
+) -> Activity:
+    """The activity that reads the object which a call is about to update, so that an undo can restore it."""
+
+    @activity.defn(name=read_name(tool))
+    async def read(step: StepInput) -> Snapshot:
+        async with _attempt(attempts):
+            snapshot = await before(_this_attempt(step.call), load(tool.args, step.args))
+            return recordable_snapshot(snapshot)
+
+    return read
+
+
+async def _read_after(
+    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, attempts: Attempts
+) -> Snapshot | None:
+    """Read the object of a call that has answered, so that its undo can recognize a later change by another party.
+
+    No failure, not even a cancel, may lose the call's answer. An undo can do without this snapshot.
+    """
+    try:
+        async with _attempt(attempts, _READ_AFTER_WITHIN):
+            snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
+            return None if snapshot is None else recordable_snapshot(snapshot)
+    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
+        activity.logger.warning("the object of %s can't be read after its call: %s", tool.name, as_one_line(error))
+        return None
+
+
 def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: Attempts) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
         async with _logged_undo(step), _attempt(attempts):
+            # The last check ends the watch, so it has to wait while this worker knows of an attempt that may land.
             if step.is_last_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
@@ -305,32 +293,41 @@ async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
     try:
         yield
     except Exception as error:
-        failure = error if isinstance(error, ApplicationError) else None
-        message = failure.message if failure else str(error)
-        kind = failure.type if failure else type(error).__name__
+        if isinstance(error, ApplicationError):
+            why = error.message
+            is_expected = error.category is _EXPECTED
+        else:
+            why = f"{type(error).__name__}: {error}"
+            is_expected = False
         attempt = _this_attempt(step.call).attempt
-        is_expected = failure is not None and failure.category is _EXPECTED
         logging.getLogger("countermand").warning(
             "the undo of %s (saga %s, step %d) failed at attempt %d: %s",
             step.tool,
             step.call.saga_id,
             step.call.step_no,
             attempt,
-            masked_for_log(as_one_line(message if failure else f"{kind}: {message}")),
+            masked_for_log(as_one_line(why)),
             exc_info=attempt == 1 and not is_expected,
         )
-        # The worker would log any other failure again, with its traceback.
-        raise ApplicationError(
-            message,
-            *(failure.details if failure else ()),
-            type=kind,
-            non_retryable=failure is not None and failure.non_retryable,
-            next_retry_delay=failure and failure.next_retry_delay,
-            category=_EXPECTED,
-        ) from None
+        raise _marked_as_expected(error) from None
+
+
+def _marked_as_expected(error: Exception) -> ApplicationError:
+    """The same failure, marked so that the worker does not log it a second time, with its traceback."""
+    if not isinstance(error, ApplicationError):
+        return ApplicationError(str(error), type=type(error).__name__, category=_EXPECTED)
+    return ApplicationError(
+        error.message,
+        *error.details,
+        type=error.type,
+        non_retryable=error.non_retryable,
+        next_retry_delay=error.next_retry_delay,
+        category=_EXPECTED,
+    )
 
 
 async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> UndoOutput:
+    """Run a step's undo, and say what evidence there is that its effect is gone."""
     tool = served.get(step.tool)
     if tool is None or tool.undo is None:
         raise ApplicationError(
@@ -339,35 +336,49 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
     async with _watched(watcher, step.call), _tool_errors():
         await check_environment(step.call)
         await _check_not_restored(step.call)
-        stored = step.args
-        result = step.result
-        snapshot = step.snapshot
+
+        stored = Payloads(step.args, step.result, step.snapshot)
         if step.left_out is not None:
-            stored, result, snapshot = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
-        args = _recorded_args(tool, stored)
-        call = _this_attempt(step.call, snapshot)
+            stored = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+        args = recorded_args(tool, stored.args)
+        call = _this_attempt(step.call, stored.snapshot)
+        result = stored.result
         answered = result is not None
+
         if tool.reads_first:
-            return restored(await tool.undo(call, args, None), call, answered=answered, last_check=step.is_last_check)
+            # This undo writes the snapshot back, so it needs neither a result nor a probe.
+            undone = await tool.undo(call, args, None)
+            return judge_restore(undone, call, answered=answered, last_check=step.is_last_check)
+
         if result is None:
             undo = partial(undo_on_evidence, tool, tool.undo, call, args, is_check=step.check is not None)
         else:
-            undo = partial(tool.undo, call, args, _readable_result(tool, result))
-        if answered and snapshot is not None:
-            return restored(await undo(), call, answered=True, last_check=step.is_last_check)
-        undone = await verified_undo(tool, undo, call, args, answered=answered, last_check=step.is_last_check)
-    return undone.model_copy(update={"detail": well_formed(undone.detail)})
+            undo = partial(tool.undo, call, args, recorded_result(tool, result))
+        if answered and stored.snapshot is not None:
+            # The object was read after the call. Such an undo reads it too, which takes the place of a probe.
+            return judge_restore(await undo(), call, answered=True, last_check=step.is_last_check)
+        output = await verified_undo(tool, undo, call, args, answered=answered, last_check=step.is_last_check)
+    return output.model_copy(update={"detail": well_formed(output.detail)})
 
 
 async def _check_not_restored(call: StepContext) -> None:
-    """Refuse the undo of a saga that runs again from a backup: it may have committed since that backup was made."""
+    """Refuse the undo of a saga that runs again from a backup: it may have committed since that backup was made.
+
+    Say Temporal is restored to a moment at which the saga was open. Its client is long gone, so the saga rolls back,
+    and would undo effects that it has committed. Its record in the database shows that.
+    """
     info = activity.info()
-    if (info.workflow_id, execution_of(info.workflow_run_id or "")) != (call.saga_id, call.execution):
+    execution = execution_of(info.workflow_run_id or "")
+    is_own_workflow = info.workflow_id == call.saga_id and execution == call.execution
+    if not is_own_workflow:
+        # A revocation, a recovery or a workflow for residuals is meant to undo a saga that has closed.
         return
+
     client = activity.client()
     try:
         closed = await asyncio.wait_for(read_closed(client, call.saga_id, call.execution), _RECORD_WITHIN)
     except LogBehind as behind:
+        # The database was restored too. It may have lost the record of any saga that began before its gap ended.
         saga = await client.get_workflow_handle(call.saga_id).describe()
         if saga.start_time < behind.lost_until:
             raise ToolRefused(f"not undone, because {behind}") from behind
@@ -379,66 +390,82 @@ async def _check_not_restored(call: StepContext) -> None:
 
 
 def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
-    async def read_again(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-        try:
-            return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
-        except ToolRefused as refusal:
-            return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
+    """The activity that asks whether a call took effect, and polls a call that is pending."""
 
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
+        # Noted before the probe: an attempt that ends while the probe runs may have landed just after it looked.
         may_still_land = attempts.may_still_land(step.call)
         async with _attempt(attempts):
             await check_environment(step.call)
-            args = step.args
-            snapshot = step.snapshot
+            stored = Payloads(step.args, None, step.snapshot)
             if step.left_out is not None:
-                args, _, snapshot = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
+                stored = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
+            ask = tool.probe or partial(_read_again, tool)
             try:
-                probed = await (tool.probe or read_again)(
-                    _this_attempt(step.call, snapshot), _recorded_args(tool, args)
-                )
+                probed = await ask(_this_attempt(step.call, stored.snapshot), recorded_args(tool, stored.args))
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
+
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
-        try:
-            result = None if probed.result is None else result_payload(tool, probed.result)
-        except Unrecordable:
-            # The call landed, and can be undone without its result.
-            result = None
-        return ProbeOutput(
-            answer=probed.answer, result=result, failure=truncated(masked_refusal(well_formed(probed.failure)))
-        )
+        result = None
+        if probed.result is not None:
+            # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
+            with suppress(Unrecordable):
+                result = result_payload(tool, probed.result)
+        failure = truncated(masked_refusal(well_formed(probed.failure)))
+        return ProbeOutput(answer=probed.answer, result=result, failure=failure)
 
     return probe
 
 
+async def _read_again(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    """The probe of a read that declares none. A read has no effect, so a pending read is polled by repeating it."""
+    try:
+        return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
+    except ToolRefused as refusal:
+        return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
+
+
 def _preview(tool: AnyTool, attempts: Attempts) -> Activity:
+    """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
+
     @activity.defn(name=preview_name(tool.name))
     async def preview(given: PreviewInput) -> Outlook:
         async with _attempt(attempts):
-            record = await read_closed(activity.client(), given.saga_id, given.execution)
-            steps = [step for step in record.steps if step.no == given.step_no] if record else []
-            if not steps or steps[0].left_out is not None:
-                raise ToolRefused("its record has expired, or was erased")
-            step = steps[0]
+            step = await _committed_step(given)
             if not step.in_effect:
                 return Outlook(is_gone=True)
+
             await check_environment(step.call)
             call = step.call.model_copy(update={"snapshot": step.snapshot})
-            args = _recorded_args(tool, step.args)
+            args = recorded_args(tool, step.args)
             if tool.preview is not None:
-                return await tool.preview(
-                    call, args, None if step.result is None else _readable_result(tool, step.result)
-                )
-            answer = (await tool.probe(call, args)).answer if tool.probe else ProbeAnswer.UNKNOWN
+                result = None if step.result is None else recorded_result(tool, step.result)
+                return await tool.preview(call, args, result)
+
+            answer = ProbeAnswer.UNKNOWN
+            if tool.probe is not None:
+                answer = (await tool.probe(call, args)).answer
             return Outlook(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
 
     return preview
 
 
+async def _committed_step(given: PreviewInput) -> RecordedStep:
+    """Read a step from its saga's record. Raises ``ToolRefused`` unless that still has its arguments and result."""
+    record = await read_closed(activity.client(), given.saga_id, given.execution)
+    steps = record.steps if record else ()
+    step = next((step for step in steps if step.no == given.step_no), None)
+    if step is None or step.left_out is not None:
+        raise ToolRefused("its record has expired, or was erased")
+    return step
+
+
 def _price(tool: AnyTool, attempts: Attempts) -> Activity:
+    """The activity that says what a call would cost, for the policy's limits and approvals."""
+
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
         if tool.price is None:
@@ -450,6 +477,8 @@ def _price(tool: AnyTool, attempts: Attempts) -> Activity:
 
 
 def _owns(tool: AnyTool, attempts: Attempts) -> Activity:
+    """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
+
     @activity.defn(name=owns_name(tool))
     async def first_foreign(ids: OwnsInput) -> str:
         async with _attempt(attempts):
@@ -462,23 +491,30 @@ def _owns(tool: AnyTool, attempts: Attempts) -> Activity:
 
 
 def _this_attempt(call: StepContext, snapshot: Snapshot | None = None, *, repeated: bool = False) -> StepContext:
-    """Return the call with its snapshot and its attempt number, which counts the attempts of earlier activities too."""
-    attempt = call.attempt - 1 + activity.info().attempt + repeated
+    """Return the call with its snapshot, and with the number of the running attempt.
+
+    Temporal counts each activity's attempts from 1, but a call or an undo may have several activities. ``call.attempt``
+    is the number of this activity's first attempt. ``repeated`` adds an attempt that an earlier activity has made.
+    """
+    retries = activity.info().attempt - 1
+    attempt = call.attempt + retries
+    if repeated:
+        attempt += 1
     return call.model_copy(update={"attempt": attempt, "snapshot": snapshot})
 
 
 @asynccontextmanager
-async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[Callable[[Phase], None]]:
-    """Report the body's start and end to ``watcher``. Yields a function that overrides the end phase ``done``."""
-    ended: list[Phase] = ["done"]
+async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[_Ending]:
+    """Report the body's start and end to ``watcher``. A body that fails without raising sets its ``_Ending``."""
+    ending = _Ending()
     if watcher is None:
-        yield ended.append
+        yield ending
         return
     await watcher(call, "started")
     phase: Phase = "failed"
     try:
-        yield ended.append
-        phase = ended[-1]
+        yield ending
+        phase = ending.phase
     except ApplicationError as error:
         phase = "refused" if error.type == REFUSED else "failed"
         raise
@@ -522,6 +558,7 @@ async def _tool_errors() -> AsyncGenerator[None]:
 
 
 def _log_if_shortened(error: ToolUnavailable) -> None:
+    """The history gets only one line of a provider's error, so the worker's log keeps the rest."""
     if as_one_line(error) != str(error):
         activity.logger.warning("the full error of the provider: %s", error)
 
@@ -529,7 +566,7 @@ def _log_if_shortened(error: ToolUnavailable) -> None:
 @asynccontextmanager
 async def heartbeats() -> AsyncGenerator[None]:
     """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds."""
-    # Each is a request to Temporal, so an activity that may be silent for longer sends fewer.
+    # Each heartbeat is a request to Temporal, so an activity that may be silent for longer sends fewer.
     timeout = activity.info().heartbeat_timeout or timedelta()
     interval = min(max(timeout / 10, HEARTBEAT_INTERVAL), _LONGEST_HEARTBEAT_INTERVAL)
 

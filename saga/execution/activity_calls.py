@@ -1,6 +1,12 @@
-"""The activities of a step, as its workflow schedules them: price, read, forward call, probe and undo."""
+"""The activities of a step, as its workflow schedules them: price, read, forward call, probe and undo.
+
+This module chooses their task queues, timeouts and retries. A step of a plan can run on any worker. A step of a user's
+graph has a ``queue``: that of the process which runs the graph, and so has the tool's code and its environment. The
+call itself runs only there. Its read, probe and undo prefer that process, and go to any other once it is gone.
+"""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
@@ -12,6 +18,7 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.step import Step
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     NOT_LOST,
     REFUSED,
@@ -55,62 +62,94 @@ _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
 
 
+@dataclass(frozen=True)
+class _Limits:
+    """How often, and how patiently, Temporal tries the activity of a call.
+
+    Attributes:
+        attempts: The most attempts.
+        heartbeat_timeout: How long a worker may be silent before its attempt is given up.
+        pickup_timeout: How long the call waits on the queue of a single process for that process to take it.
+    """
+
+    attempts: int
+    heartbeat_timeout: timedelta
+    pickup_timeout: timedelta
+
+
 async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
-    """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``."""
-    execution = step.tool.execution
-    # Temporal takes 0 for no limit.
-    attempts = max(1, (execution.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
+    """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``.
+
+    Load alone must not fail a call. So if the activity ends only for a missed heartbeat, the call may get one more:
+
+    - A call that can't be repeated is sent again if its process confirms that it has never received it.
+    - A call that was retried quickly gets a last attempt that waits longer, since its workers may only be slow.
+    """
+    limits = _limits_of(step, max_attempts)
     queue = step.call.queue
     request = step.call.request
-    # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
-    can_be_repeated_elsewhere = step.adoptable and attempts > 1
-    patience = _ONLY_ATTEMPT_LOST_AFTER if can_be_repeated_elsewhere else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
-    silence = HEARTBEAT_TIMEOUT if attempts > 1 and (step.adoptable or not queue) else patience
     try:
-        return await _start_forward(step, attempts=attempts, silence=silence, patience=patience)
+        return await _run_forward(step, limits)
     except ActivityError as error:
-        is_wanted = not (step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None)
-        if not (is_wanted and queue == step.call.queue and missed_heartbeat(error)):
+        has_moved = step.call.queue != queue
+        if not missed_heartbeat(error) or has_moved or _is_abandoned(step):
             raise
         # A run that has adopted the call does not know what the lost run has received.
-        if queue is not None and attempts == 1 and request == step.call.request:
-            return await _send_again_if_lost(step, error, silence=silence)
-        if silence != HEARTBEAT_TIMEOUT:
+        was_adopted = step.call.request != request
+        if queue is not None and limits.attempts == 1 and not was_adopted:
+            return await _send_again_if_lost(step, error, limits)
+        was_retried_quickly = limits.heartbeat_timeout == HEARTBEAT_TIMEOUT
+        if not was_retried_quickly:
             raise
-    # Its workers may be slow, and not dead.
+
     step.stray_attempt = True
-    return await _start_forward(step, attempts=1, silence=SLOW_HEARTBEAT_TIMEOUT, patience=patience)
+    return await _run_forward(step, replace(limits, attempts=1, heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT))
 
 
-async def _send_again_if_lost(step: Step, unanswered: ActivityError, *, silence: timedelta) -> StepOutput:
+def _limits_of(step: Step, max_attempts: int) -> _Limits:
+    """The limits of a call. A silent process is given up quickly only if another process can repeat the call."""
+    attempts = 1
+    if step.tool.repeatable:
+        attempts = step.tool.execution.max_attempts or max_attempts
+        if step.stray_attempt:
+            # An earlier activity has used an attempt. One has to remain, because Temporal takes 0 for no limit.
+            attempts = max(1, attempts - 1)
+
+    if attempts > 1 and step.adoptable:
+        return _Limits(attempts, heartbeat_timeout=HEARTBEAT_TIMEOUT, pickup_timeout=_ONLY_ATTEMPT_LOST_AFTER)
+
+    # A process may be silent for a while and yet alive: a tool that holds the GIL holds up its heartbeats too.
+    patience = max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
+    any_worker_can_retry = attempts > 1 and not step.call.queue
+    heartbeat_timeout = HEARTBEAT_TIMEOUT if any_worker_can_retry else patience
+    return _Limits(attempts, heartbeat_timeout=heartbeat_timeout, pickup_timeout=patience)
+
+
+def _is_abandoned(step: Step) -> bool:
+    """Whether nothing waits for a call's result any more: it was stopped, or its process or its saga is ending."""
+    return step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None
+
+
+async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Limits) -> StepOutput:
     """Make a call that has no further attempt, if its process confirms that it has never received the call.
 
     Under load, Temporal may record that a worker has taken a task, and then fail to deliver it.
 
     Raises:
-        ActivityError: ``unanswered``, unless the call was lost; otherwise that of the call.
+        ActivityError: The call's own error if it was made now. Otherwise ``unanswered``, the first activity's error.
     """
     try:
-        return await _start_forward(step, attempts=1, silence=silence, patience=_CALLER_GONE, if_lost=True)
+        return await _run_forward(step, replace(limits, pickup_timeout=_CALLER_GONE), if_lost=True)
     except ActivityError as error:
         step.caller_gone = _was_not_taken(error)
-        if step.caller_gone or (isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST):
+        may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
+        if step.caller_gone or may_have_received_it:
             raise unanswered from unanswered.cause
         raise
 
 
-async def _start_forward(
-    step: Step, *, attempts: int, silence: timedelta, patience: timedelta, if_lost: bool = False
-) -> StepOutput:
-    """Run the activity of a call.
-
-    Args:
-        step: The call's step.
-        attempts: The most attempts.
-        silence: The heartbeat timeout.
-        patience: How long the call waits on the queue of a single process.
-        if_lost: As in ``StepInput``.
-    """
+async def _run_forward(step: Step, limits: _Limits, *, if_lost: bool = False) -> StepOutput:
+    """Run one activity of a call. With ``if_lost``, its process makes the call only if it missed the previous one."""
     given = StepInput(
         call=step.call,
         args=step.args,
@@ -121,27 +160,32 @@ async def _start_forward(
     )
     if step.call.queue is not None:
         step.sendings += 1
-    step.attempts = workflow.start_activity(
+    step.activity = workflow.start_activity(
         step.tool.name,
         given,
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
         task_queue=step.call.queue,
-        schedule_to_start_timeout=patience if step.call.queue else None,
+        schedule_to_start_timeout=limits.pickup_timeout if step.call.queue else None,
         # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
         # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
-        start_to_close_timeout=step.tool.execution.timeout + silence,
-        heartbeat_timeout=silence,
-        retry_policy=_retries(attempts),
+        start_to_close_timeout=step.tool.execution.timeout + limits.heartbeat_timeout,
+        heartbeat_timeout=limits.heartbeat_timeout,
+        retry_policy=_retries(limits.attempts),
         cancellation_type=_WAIT,
     )
-    return await step.attempts
+    return await step.activity
 
 
 async def call_probe(step: Step) -> ProbeOutput:
-    """Ask whether the forward call landed, and record its result if it did; a probe that fails means ``UNKNOWN``."""
+    """Ask whether the forward call landed. A probe that fails has the answer ``UNKNOWN``.
+
+    This also records on the step what the probe has found: the call's result, or that the call is still pending.
+    """
     step.probe_unavailable = False
+    # The poll of a pending call needs no retry, since the next poll follows anyway.
+    attempts = 1 if step.wait else PROBE_ATTEMPTS
     probe = partial(
         workflow.execute_activity,
         probe_name(step.tool),
@@ -150,13 +194,15 @@ async def call_probe(step: Step) -> ProbeOutput:
         summary=f"did step {step.no} land?",
         start_to_close_timeout=CALL_TIMEOUT,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(1 if step.wait else PROBE_ATTEMPTS),
+        retry_policy=_retries(attempts),
     )
     try:
         output: ProbeOutput = await _preferring_caller(step, probe)
     except ActivityError as error:
-        step.probe_unavailable = not (isinstance(error.cause, ApplicationError) and error.cause.non_retryable)
+        is_final = isinstance(error.cause, ApplicationError) and error.cause.non_retryable
+        step.probe_unavailable = not is_final
         return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
+
     if output.answer is ProbeAnswer.LANDED:
         step.result = output.result
     elif output.pending is not None:
@@ -168,7 +214,7 @@ async def call_read(step: Step) -> Snapshot:
     """Read the object that a call is about to update.
 
     Raises:
-        ToolRefused: It can't be read, or no undo could restore it.
+        ToolRefused: The object can't be read, or no undo could restore it.
     """
     read: Callable[..., Awaitable[Snapshot]] = partial(
         workflow.execute_activity,
@@ -180,8 +226,8 @@ async def call_read(step: Step) -> Snapshot:
         retry_policy=_retries(PROBE_ATTEMPTS),
     )
 
-    async def execute(**where: object) -> Snapshot:
-        return await despite_late_heartbeats(partial(read, **where))
+    async def execute(**queue_options: object) -> Snapshot:
+        return await despite_late_heartbeats(partial(read, **queue_options))
 
     try:
         return await _preferring_caller(step, execute)
@@ -213,28 +259,45 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         return await despite_late_heartbeats(price)
     except ActivityError as error:
         failure = error.cause
-        reason = failure.message if isinstance(failure, ApplicationError) and failure.type == REFUSED else NOT_AVAILABLE
+        reason = NOT_AVAILABLE
+        if isinstance(failure, ApplicationError) and failure.type == REFUSED:
+            reason = failure.message
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
 def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
-    (given,) = slim([step.recorded()], INLINE_BYTES)
-    if step.check is not None and (step.tool.undoes_by_key or step.tool.probe):
+    given = slim([step.recorded()], INLINE_BYTES)[0]
+    can_find_effect_without_result = step.tool.undoes_by_key or step.tool.probe is not None
+    if step.check is not None and can_find_effect_without_result:
         # A late attempt may have created another resource than the result names.
-        left_out = given.left_out and given.left_out.model_copy(update={"result": None})
-        given = given.model_copy(update={"result": None, "left_out": left_out})
-    reference = step.wait.pending.reference if step.wait else None
-    of_undo = {"key": step.undo_key, "undo_reference": reference, "attempt": attempt, "overwrite": overwrite}
+        given = _without_result(given)
+
+    call = step.call.model_copy(
+        update={
+            "key": step.undo_key,
+            "undo_reference": step.wait.pending.reference if step.wait else None,
+            "attempt": attempt,
+            "overwrite": overwrite,
+        }
+    )
     return UndoInput(
         tool=given.tool,
-        call=step.call.model_copy(update=of_undo),
-        args=given.args | {"spent": True} if spent else given.args,
+        call=call,
+        args={**given.args, "spent": True} if spent else given.args,
         result=given.result,
         snapshot=given.snapshot,
         left_out=given.left_out,
         check=step.check,
     )
+
+
+def _without_result(step: RecordedStep) -> RecordedStep:
+    """A copy of a step that has neither a result, nor the digest by which an undo would look the result up."""
+    left_out = step.left_out
+    if left_out is not None:
+        left_out = left_out.model_copy(update={"result": None})
+    return step.model_copy(update={"result": None, "left_out": left_out})
 
 
 async def call_undo(
@@ -246,26 +309,39 @@ async def call_undo(
         step: The step to undo.
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
         spent: For a reservation against a daily limit: whether it has to stay counted.
-        overwrite: As in ``StepContext``.
+        overwrite: The fingerprint of a conflict that an operator has decided to overwrite.
     """
+    if attempt is None:
+        max_attempts = step.tool.undo_attempts
+        overall_timeout = step.tool.undo_timeout + _CALLER_WAITS
+    else:
+        max_attempts = 1
+        overall_timeout = None
+    activity_id = f"{STEP}{step.no}:undo"
+    if step.check:
+        activity_id += ":check"
+
     undo = partial(
         workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
         _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite),
         result_type=UndoOutput,
-        activity_id=f"{STEP}{step.no}:undo" + (":check" if step.check else ""),
+        activity_id=activity_id,
         summary=f"undo of step {step.no}, {step.tool.name}",
         start_to_close_timeout=step.tool.undo_timeout,
-        schedule_to_close_timeout=None if attempt else step.tool.undo_timeout + _CALLER_WAITS,
+        schedule_to_close_timeout=overall_timeout,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(1 if attempt else step.tool.undo_attempts, first_pause=0.5),
+        retry_policy=_retries(max_attempts, first_pause=0.5),
         cancellation_type=_WAIT,
     )
     return await _preferring_caller(step, undo)
 
 
 async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -> T:
-    """Run an activity in the process that made the call, or anywhere if that is gone. Environments may differ."""
+    """Run an activity in the process that made the call, or in any other if that process is gone.
+
+    Another process is only the second choice, because its environment may differ, as may the account that it acts on.
+    """
     if step.call.queue is not None and not step.caller_gone:
         try:
             return await execute(task_queue=step.call.queue, schedule_to_start_timeout=_CALLER_GONE)
@@ -277,6 +353,7 @@ async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -
 
 
 def _was_not_taken(error: ActivityError) -> bool:
+    """Whether an activity has timed out on its queue, because no worker took it."""
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
 
 

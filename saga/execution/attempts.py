@@ -11,6 +11,9 @@ application's busy event loop::
 
 Temporal gives the activity both. If the code has not started within the allowance, it is withdrawn, and the call is
 known to have had no effect.
+
+A thread can't be cancelled, so an attempt may have its effect after Temporal has given it up. The worker therefore
+*follows* each such attempt to its real end, and reports a late result to the saga, which then undoes the effect.
 """
 
 import asyncio
@@ -44,6 +47,8 @@ THREADS = 128
 CALLER_LEFT = "not run, because its caller stopped waiting"
 
 _CLEAN_UP_SECONDS = 0.25
+"""How long a cancelled attempt may take to end. If it takes longer, it counts as late."""
+
 _RETRY_SECONDS = 5
 
 
@@ -52,6 +57,8 @@ class _Running:
     """The attempt that the calling code belongs to.
 
     Attributes:
+        threads: The pool for its blocking code.
+        timeout: Interrupts the attempt.
         limit: The seconds that its code may take; None if there is no limit.
         allowance: The seconds for which its code may still wait to start, without using up that limit.
     """
@@ -63,7 +70,8 @@ class _Running:
 
 
 _running: ContextVar[_Running | None] = ContextVar("running_attempt", default=None)
-_followed: ContextVar[bool] = ContextVar("followed", default=False)
+_is_followed: ContextVar[bool] = ContextVar("followed", default=False)
+"""Whether the calling code is part of an attempt that ``Attempts.follow`` follows to its real end."""
 
 
 class LateResult(Frozen):
@@ -79,7 +87,9 @@ class Attempts:
 
     def __init__(self) -> None:
         self._threads = defaultdict[str, Executor](lambda: ThreadPoolExecutor(THREADS, "countermand-tool"))
+        # The step key of each attempt that may still have its effect.
         self._followed: dict[asyncio.Task[JsonObject], str] = {}
+        # The event loop keeps only weak references to tasks.
         self._reports: set[asyncio.Task[None]] = set()
 
     @asynccontextmanager
@@ -94,63 +104,89 @@ class Attempts:
             may_wait: Whether the rest of the activity's time is an allowance for that code to start.
         """
         info = activity.info()
-        whole = info.start_to_close_timeout
-        limit = whole and min(whole, limit or whole)
-        seconds = limit.total_seconds() if limit else None
-        allowance = (whole - limit).total_seconds() if may_wait and whole and limit else 0
+        activity_timeout = info.start_to_close_timeout
+        seconds = None
+        allowance = 0.0
+        if activity_timeout:
+            limit = min(limit, activity_timeout) if limit else activity_timeout
+            seconds = limit.total_seconds()
+            if may_wait:
+                allowance = (activity_timeout - limit).total_seconds()
+
         timeout = asyncio.timeout(seconds)
+        running = _Running(self._threads[info.activity_type], timeout, limit=seconds, allowance=allowance)
         try:
             async with timeout:
-                with bound(_running, _Running(self._threads[info.activity_type], timeout, seconds, allowance)):
+                with bound(_running, running):
                     yield
         except TimeoutError as error:
             if not timeout.expired():
+                # The tool's own code has raised this.
                 raise
             raise ToolUnavailable(f"no answer within {limit}") from error
 
     def may_still_land(self, call: StepContext) -> bool:
-        """Whether this worker still runs an attempt at a step, or a late one's effect may not be visible yet."""
+        """Whether this worker still runs an attempt at a step, or a late attempt's effect may not be visible yet."""
         return call.step_key in self._followed.values()
 
     async def follow(self, tool: AnyTool, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
-        """Make an attempt. If it is cancelled and returns a result all the same, that is reported to its saga."""
+        """Make an attempt in a task of its own, which outlives the activity if its code can't be cancelled.
+
+        If the attempt is cancelled and returns a result all the same, that result is reported to its saga.
+
+        Raises:
+            NotCalled: The attempt was cancelled before its code started, so it certainly had no effect.
+        """
         loop = asyncio.get_running_loop()
+        # From this moment on, Temporal may have given the attempt up without this worker's knowledge.
         late_after = loop.time() + HEARTBEAT_TIMEOUT.total_seconds()
 
-        def forget(ended: asyncio.Task[JsonObject]) -> None:
-            is_settled = isinstance(_error_of(ended), StillPending | NotCalled)
-            if loop.time() > late_after and not is_settled:
-                # The saga counts the window from when it gave the attempt up, which may have been long before its end.
-                window = tool.late_window if _got_no_answer(ended) else tool.lag_window
-                loop.call_later(window.total_seconds(), self._followed.pop, ended)
-            else:
-                del self._followed[ended]
-
-        with bound(_followed, value=True):
+        with bound(_is_followed, value=True):
             task = asyncio.create_task(attempt, name=tool.name)
         self._followed[task] = call.step_key
-        task.add_done_callback(forget)
+        # The callback reads ``late_after`` only when the task ends, so it sees the change below.
+        task.add_done_callback(lambda _: self._stop_following(tool, task, is_late=loop.time() > late_after))
+
         try:
             return await asyncio.shield(task)
         except asyncio.CancelledError:
             task.cancel()
             late_after = min(late_after, loop.time() + _CLEAN_UP_SECONDS)
-            report = asyncio.create_task(_report(tool.name, call, task))
+            report = asyncio.create_task(_report_if_done(tool.name, call, task))
             self._reports.add(report)
             report.add_done_callback(self._reports.discard)
+
             await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)
-            if isinstance(withdrawn := _error_of(task), NotCalled):
-                raise withdrawn from None
+            error = _error_of(task)
+            if isinstance(error, NotCalled):
+                raise error from None
             raise
+
+    def _stop_following(self, tool: AnyTool, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
+        """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late."""
+        has_no_hidden_effect = isinstance(_error_of(ended), StillPending | NotCalled)
+        if has_no_hidden_effect or not is_late:
+            del self._followed[ended]
+            return
+        # The saga counts the window from when it gave the attempt up, which may have been long before the attempt's
+        # end. So this worker counts it again from now, and ``may_still_land`` holds up the saga's last check.
+        window = tool.late_window if _got_no_answer(ended) else tool.lag_window
+        asyncio.get_running_loop().call_later(window.total_seconds(), self._followed.pop, ended)
 
 
 def _error_of(attempt: asyncio.Task[JsonObject]) -> BaseException | None:
-    return attempt.exception() if attempt.done() and not attempt.cancelled() else None
+    """The exception that an attempt has raised; None if it is still running, was cancelled, or has returned."""
+    if not attempt.done() or attempt.cancelled():
+        return None
+    return attempt.exception()
 
 
 def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
     """Whether an attempt has ended with neither a result nor a refusal, so that its request may be on its way."""
-    return attempt.cancelled() or not isinstance(attempt.exception(), ToolRefused | None)
+    if attempt.cancelled():
+        return True
+    error = attempt.exception()
+    return error is not None and not isinstance(error, ToolRefused)
 
 
 # Code that runs in another thread, or on another event loop.
@@ -158,18 +194,22 @@ def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
 
 def threads_of_attempt() -> Executor | None:
     """The pool for the blocking code of the running attempt; None outside an attempt."""
-    return (running := _running.get()) and running.threads
+    running = _running.get()
+    return None if running is None else running.threads
 
 
 async def in_thread(function: Callable[[], T]) -> T:
-    """Run a blocking function in a thread, which is one of its own pool if it is part of an attempt."""
+    """Run a blocking function in a thread. Within an attempt, the thread is from the pool of that attempt's tool."""
     if (threads := threads_of_attempt()) is None:
         return await asyncio.to_thread(function)
     return await _outcome_of(threads.submit(copy_context().run, function))
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:
-    """Like ``in_thread``, for the whole code of a tool's call. Raises as ``await_call``."""
+    """Run the whole code of a tool's call in a thread. Raises as ``await_call``.
+
+    Unlike with ``in_thread``, the wait for a free thread does not count against the call's time limit.
+    """
     if (threads := threads_of_attempt()) is None:
         return await asyncio.to_thread(function)
     started = Future[None]()
@@ -178,22 +218,26 @@ async def call_in_thread(function: Callable[[], T]) -> T:
         started.set_result(None)
         return function()
 
-    return await await_call(threads.submit(copy_context().run, run), started)
+    outcome = threads.submit(copy_context().run, run)
+    return await await_call(outcome, started)
 
 
 async def await_call(outcome: Future[T], started: Future[None]) -> T:
     """Wait for the code of a tool's call, which runs elsewhere. Its time limit counts from when it has ``started``.
 
     Raises:
-        NotCalled: It was withdrawn before it started; ``NotStarted`` if that is because its allowance was used up.
+        NotCalled: The code was withdrawn before it started; ``NotStarted`` if its allowance was used up.
     """
     try:
         await _await_start(outcome, started)
     except asyncio.CancelledError:
+        # ``Future.cancel`` succeeds only if the code has not started, and then it never will.
         if outcome.cancel():
             raise NotCalled(CALLER_LEFT) from None
-        if not _followed.get():
+        # Code that has started can't be stopped. An attempt that is followed still needs its result.
+        if not _is_followed.get():
             raise
+
     try:
         return await _outcome_of(outcome)
     except asyncio.CancelledError:
@@ -203,26 +247,35 @@ async def await_call(outcome: Future[T], started: Future[None]) -> T:
 
 
 async def _await_start(outcome: Future[T], started: Future[None]) -> None:
+    """Wait for a call's code to start, with the attempt's time limit suspended. Raises ``NotStarted``."""
     running = _running.get()
     if running is None or not running.allowance or running.limit is None:
         return
+    # An attempt has its allowance only once. Any later wait counts against its time limit.
     allowance = running.allowance
     running.allowance = 0
+
     running.timeout.reschedule(None)
     await asyncio.wait([_done(started), _done(outcome)], timeout=allowance, return_when=asyncio.FIRST_COMPLETED)
+    # ``Future.cancel`` succeeds only if the code has not started, and then it never will.
     if not outcome.done() and outcome.cancel():
         raise NotStarted(f"not run, because its process was too busy to start it within {allowance:g} s")
     running.timeout.reschedule(asyncio.get_running_loop().time() + running.limit)
 
 
 async def _outcome_of(work: Future[T]) -> T:
-    """Wait for work. A cancel withdraws it, unless it has started. Then an attempt that is followed waits on."""
+    """Wait for work in another thread, and return its result.
+
+    A cancel withdraws work that has not started. Work that has started can't be stopped. An attempt that is followed
+    then ignores the cancel, because it has to report a late result.
+    """
     done = _done(work)
     while not done.done():
         try:
             await asyncio.wait([done])
         except asyncio.CancelledError:
-            if work.cancel() or not _followed.get():
+            was_withdrawn = work.cancel()
+            if was_withdrawn or not _is_followed.get():
                 raise
     if work.cancelled():
         raise asyncio.CancelledError
@@ -230,7 +283,10 @@ async def _outcome_of(work: Future[T]) -> T:
 
 
 def _done(work: Future[T]) -> asyncio.Future[None]:
-    """A future of this loop that ends with another thread's. Unlike ``wrap_future``, it has no error to retrieve."""
+    """A future of this event loop that ends when ``work`` does, and is only for waiting.
+
+    ``wrap_future(work)`` would copy the work's error too, and asyncio warns of an error that is never retrieved.
+    """
     ended = Future[None]()
     work.add_done_callback(lambda _: ended.set_result(None))
     return asyncio.wrap_future(ended)
@@ -239,7 +295,8 @@ def _done(work: Future[T]) -> asyncio.Future[None]:
 # Results that come after Temporal has given their attempts up.
 
 
-async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject]) -> None:
+async def _report_if_done(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject]) -> None:
+    """Wait for the real end of an attempt that was cancelled. If it returns a result, report that to its saga."""
     await asyncio.wait([attempt])
     if attempt.cancelled() or attempt.exception() is not None:
         return
@@ -249,21 +306,28 @@ async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject
 
 async def report_late(client: Client, late: LateResult) -> None:
     """Start a workflow that undoes an effect whose result the saga missed. Retries while Temporal is unreachable."""
-    call = late.call
     while True:
         try:
-            # This activity's own queue may serve no workflows.
-            saga = await client.get_workflow_handle(call.saga_id).describe()
-            with suppress(WorkflowAlreadyStartedError):
-                await client.start_workflow(
-                    RETRY_ACTIVITY,
-                    Retry(activity=HOLD_LATE, args=(late,)),
-                    id=f"{LATE}{call.step_key}/{call.attempt}",
-                    task_queue=saga.task_queue,
-                )
+            await _start_late_undo(client, late)
         except RPCError as error:
-            activity.logger.error("the late effect of %s could not be reported: %s", call.step_key, error)
-            if error.status is not RPCStatusCode.NOT_FOUND:
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-        return
+            activity.logger.error("the late effect of %s could not be reported: %s", late.call.step_key, error)
+            if error.status is RPCStatusCode.NOT_FOUND:
+                # The saga's history is gone, which no retry changes.
+                return
+            await asyncio.sleep(_RETRY_SECONDS)
+        else:
+            return
+
+
+async def _start_late_undo(client: Client, late: LateResult) -> None:
+    """Start the workflow that hands a late result to its saga. Its id names the attempt, so a repeat is harmless."""
+    call = late.call
+    # The workflow goes to the saga's queue, because this activity's own queue may serve no workflows.
+    saga = await client.get_workflow_handle(call.saga_id).describe()
+    with suppress(WorkflowAlreadyStartedError):
+        await client.start_workflow(
+            RETRY_ACTIVITY,
+            Retry(activity=HOLD_LATE, args=(late,)),
+            id=f"{LATE}{call.step_key}/{call.attempt}",
+            task_queue=saga.task_queue,
+        )

@@ -1,4 +1,14 @@
-"""Runs undos with checks: beforehand that the effect belongs to the call, and afterwards that it is gone."""
+"""Runs undos with checks: beforehand that the effect belongs to the call, and afterwards that it is gone.
+
+An undo can return although its effect remains. Say a server was created a second ago, and the provider does not show
+it yet: the delete gets a 404, and the probe finds nothing either. So each undo reports its *evidence*::
+
+    verified    the probe no longer finds the effect, and there is no reason to doubt the probe
+    returned    the undo has returned, and no probe can say more
+    doubtful    the effect may only not be visible yet, so the saga checks again later
+
+A *fenced* tool needs no such doubt: its provider rejects a call after its undo, and shows a call at once.
+"""
 
 import asyncio
 import hashlib
@@ -6,13 +16,12 @@ import os
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from pydantic import BaseModel
 from temporalio import activity
 
-from countermand.saga.model.activity_inputs import UndoOutput
+from countermand.saga.model.activity_inputs import Evidence, UndoOutput
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import AnyTool
@@ -27,11 +36,28 @@ _FIRST_PAUSE = 0.1
 """Seconds between looks at an effect that is undone, but still visible."""
 
 _PLACES = {
-    *("ACCOUNT", "BUCKET", "DATABASE", "DB", "DSN", "ENDPOINT", "ENV", "ENVIRONMENT"),
-    *("HOST", "PROFILE", "PROJECT", "REGION", "STAGE", "URI", "URL"),
+    "ACCOUNT",
+    "BUCKET",
+    "DATABASE",
+    "DB",
+    "DSN",
+    "ENDPOINT",
+    "ENV",
+    "ENVIRONMENT",
+    "HOST",
+    "PROFILE",
+    "PROJECT",
+    "REGION",
+    "STAGE",
+    "URI",
+    "URL",
 }
+"""An environment variable with one of these words in its name probably says which systems a process reaches."""
+
 _SECRETS = {"KEY", "PASS", "PASSWORD", "SECRET", "TOKEN"}
-_OF_TOOLS = ("CONDA_", "COUNTERMAND_", "PIP_", "UV_", "VIRTUAL_ENV")
+_OF_TOOLING = ("CONDA_", "COUNTERMAND_", "PIP_", "UV_", "VIRTUAL_ENV")
+_CREDENTIALS = re.compile(r"(?<=://)[^/@]*@|password=[^&; ]*")
+"""The ``user:password@`` of a URL, or the ``password=...`` of a connection string."""
 
 
 async def verified_undo(
@@ -56,98 +82,177 @@ async def verified_undo(
     Raises:
         ToolUnavailable: The probe still finds the effect.
     """
-    may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or last_check)
-    # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
-    was_visible, patience = None, tool.undo_timeout.total_seconds() / 2
-    with suppress(Exception):
-        async with asyncio.timeout(patience / 2):
-            was_visible = may_be_hidden and await _finds(tool, call, args)
+    # Without an answer or a key, the undo asks the probe itself, and runs only for an effect that is visible.
+    may_be_hidden = (answered or tool.undoes_by_key) and not tool.fenced and not last_check
+    probing_seconds = tool.undo_timeout.total_seconds() / 2
+
+    # A probe that lags finds nothing afterwards either. So its "gone" counts only if it has seen the effect before.
+    was_visible = None
+    if may_be_hidden:
+        was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds / 2)
+
     undone = await undo()
-    output = UndoOutput(effective=undone.effective, detail=undone.detail)
-    doubtful = output.model_copy(update={"evidence": "doubtful"})
-    if not (answered or undone.effective or tool.fenced or last_check):
-        # Not repeated now: the next check has a new key for an effect that has arrived meanwhile.
-        # A call with a reference is no presumed refusal: its provider has said how it ended, or it gets that check.
-        return doubtful if was_visible or (may_be_hidden and tool.probe and call.reference is None) else output
-    found, pause = await _finds(tool, call, args), _FIRST_PAUSE
-    # Not repeated at once: the provider may only be slow to show that the undo has worked.
-    left = min(tool.lag_window.total_seconds(), patience)
-    while found and undone.effective and call.attempt == 1 and left > 0:
-        await asyncio.sleep(min(pause, left))
-        found, left, pause = await _finds(tool, call, args), left - pause, 2 * pause
-    if found:
+
+    may_never_have_landed = not answered and not undone.effective
+    if may_never_have_landed and not tool.fenced and not last_check:
+        # No probe follows, since finding the effect would only repeat the undo with a key that has found nothing. If a
+        # request may still arrive, the saga checks again anyway, with a new key.
+        #
+        # But a call that was presumed to be refused gets no such check, unless this undo is doubtful. A call with a
+        # reference is no presumed refusal: its provider has accepted it.
+        may_be_presumed_refusal = may_be_hidden and tool.probe is not None and call.reference is None
+        return _with_evidence(undone, "doubtful" if was_visible or may_be_presumed_refusal else "returned")
+
+    # A first undo that has had its effect is not repeated at once: the provider may only be slow to show the change.
+    grace_seconds = 0.0
+    if undone.effective and call.attempt == 1:
+        grace_seconds = min(tool.lag_window.total_seconds(), probing_seconds)
+    is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+    if is_visible:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
-    cannot_tell = was_visible is None and found is None
-    if may_be_hidden and not (undone.effective and (was_visible or cannot_tell)):
-        return doubtful
-    return output if found is None else output.model_copy(update={"evidence": "verified"})
+
+    probe_is_silent = was_visible is None and is_visible is None
+    has_hit_effect = undone.effective and (was_visible or probe_is_silent)
+    if may_be_hidden and not has_hit_effect:
+        return _with_evidence(undone, "doubtful")
+    return _with_evidence(undone, "returned" if is_visible is None else "verified")
 
 
-def restored(undone: Undone, call: StepContext, *, answered: bool, last_check: bool) -> UndoOutput:
-    """Judge an undo that has read its object before and after its write, and so needs no probe.
+def _with_evidence(undone: Undone, evidence: Evidence) -> UndoOutput:
+    return UndoOutput(effective=undone.effective, detail=undone.detail, evidence=evidence)
 
-    If it has found nothing of a call that has answered, its read may lag. A second check then follows.
-    """
-    output = UndoOutput(effective=undone.effective)
-    snapshot = call.snapshot
-    was_seen = snapshot is not None and snapshot.has_after
-    has_changed_nothing = snapshot is not None and was_seen and snapshot.before == snapshot.after
-    # The answer to an earlier attempt may have been lost.
-    is_repeat = was_seen and call.attempt > 1
-    if undone.effective or last_check or has_changed_nothing or is_repeat:
-        return output.model_copy(update={"evidence": "verified"})
-    return output.model_copy(update={"evidence": "doubtful"}) if answered else output
+
+async def _finds_before_undo(tool: AnyTool, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+    """Like ``_finds``, but None if the probe fails or takes over ``within`` seconds. It must not hold up the undo."""
+    with suppress(Exception):
+        async with asyncio.timeout(within):
+            return await _finds(tool, call, args)
+    return None
+
+
+async def _finds_after_undo(tool: AnyTool, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+    """Like ``_finds``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
+    left = within
+    pause = _FIRST_PAUSE
+    found = await _finds(tool, call, args)
+    while found and left > 0:
+        await asyncio.sleep(min(pause, left))
+        left -= pause
+        pause *= 2
+        found = await _finds(tool, call, args)
+    return found
 
 
 async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | None:
     """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
+    if tool.probe is None:
+        return None
     try:
-        probed = tool.probe and await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+        probed = await tool.probe(_as_forward_call(call), args)
     except StillPending:
+        # A call that is pending may still have its effect, so it is not gone.
         return True
     except ToolRefused:
         return None
-    return None if probed is None or probed.answer is ProbeAnswer.UNKNOWN else probed.answer is ProbeAnswer.LANDED
+    if probed.answer is ProbeAnswer.UNKNOWN:
+        return None
+    return probed.answer is ProbeAnswer.LANDED
+
+
+def _as_forward_call(undo: StepContext) -> StepContext:
+    """The context for a probe within an undo. The probe has to look for the key of the call, not that of the undo."""
+    return undo.model_copy(update={"key": undo.step_key})
+
+
+def judge_restore(undone: Undone, call: StepContext, *, answered: bool, last_check: bool) -> UndoOutput:
+    """Judge an undo that has read its object before and after its write, and so needs no probe.
+
+    If the undo has found no trace of a call that has answered, its read may lag. A second check then follows, unless
+    there is a harmless explanation.
+    """
+    evidence: Evidence = "returned"
+    if undone.effective or last_check or _explains_no_trace(call):
+        evidence = "verified"
+    elif answered:
+        evidence = "doubtful"
+    return UndoOutput(effective=undone.effective, evidence=evidence)
+
+
+def _explains_no_trace(call: StepContext) -> bool:
+    """Whether an undo can be expected to find nothing to restore, although the call's object was read after it."""
+    snapshot = call.snapshot
+    if snapshot is None or not snapshot.has_after:
+        return False
+    call_changed_nothing = snapshot.before == snapshot.after
+    # An earlier attempt at the undo may have restored the object, and its answer was lost.
+    is_retry = call.attempt > 1
+    return call_changed_nothing or is_retry
 
 
 async def undo_on_evidence(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
     """Undo a call that has no result, if a key, a reference or the probe identifies the effect.
 
-    An undo by its arguments alone could hit another party's effect.
+    An undo by its arguments alone could hit another party's effect, such as their booking of the same room.
 
     Raises:
-        ToolRefused: Nothing identifies it.
+        ToolRefused: Nothing identifies the effect.
         ToolUnavailable: The probe can't tell, or the call may still have its effect.
     """
-    may_finish_later = call.reference is not None and call.undo_reference is None and not tool.fenced
-    if tool.undoes_without_result(call) and not (may_finish_later and tool.probe):
-        if is_check and call.undo_reference is None and await _is_pending(tool, call, args):
-            # The answer that said so was lost, and the first undo has not stopped it.
-            return await _withdraw(tool, undo, call, args)
-        return await undo(call, args, None)
-    try:
-        probed = await _ask(tool, call, args)
-    except StillPending as accepted:
-        return await _withdraw(tool, undo, call.model_copy(update={"reference": accepted.pending.reference}), args)
-    if probed.answer is ProbeAnswer.LANDED:
-        undo_found = partial(_undo_finished, tool, undo) if may_finish_later and not is_check else undo
-        return await undo_found(call, args, probed.result)
-    if may_finish_later and not (probed.failure or is_check):
-        # A probe may find a pending call only once it has finished.
+    # Even an undo that can do without the probe needs it for a pending call, to learn whether it has stopped the call.
+    must_watch_pending_call = _may_finish_later(tool, call) and tool.probe is not None
+    if must_watch_pending_call or not tool.undoes_without_result(call):
+        return await _undo_by_probe(tool, undo, call, args, is_check=is_check)
+
+    is_undo_pending = call.undo_reference is not None
+    if is_check and not is_undo_pending and await _is_pending(tool, call, args):
+        # The answer that the call is pending was lost, and the first undo has not stopped the call.
         return await _withdraw(tool, undo, call, args)
-    return await undo(call, args, None) if tool.undoes_by_key or call.undo_reference else _NEVER_LANDED
+    return await undo(call, args, None)
+
+
+def _may_finish_later(tool: AnyTool, call: StepContext) -> bool:
+    """Whether the provider has accepted a call as pending, and neither an accepted undo nor a fence stops it."""
+    return call.reference is not None and call.undo_reference is None and not tool.fenced
+
+
+async def _undo_by_probe(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
+    """Ask the probe about a call that has no result, and undo what it finds: an effect, or a pending request."""
+    try:
+        probed = await _definite_probe(tool, call, args)
+    except StillPending as accepted:
+        pending_call = call.model_copy(update={"reference": accepted.pending.reference})
+        return await _withdraw(tool, undo, pending_call, args)
+
+    was_pending_until_now = _may_finish_later(tool, call) and not is_check
+    if probed.answer is ProbeAnswer.LANDED:
+        if was_pending_until_now:
+            return await _undo_finished(tool, undo, call, args, probed.result)
+        return await undo(call, args, probed.result)
+
+    if was_pending_until_now and not probed.failure:
+        # Some probes find a pending call only once it has finished, so "not landed" does not mean that it has ended.
+        return await _withdraw(tool, undo, call, args)
+    if tool.undoes_by_key or call.undo_reference:
+        # An undo by key can't hit another effect, and a pending undo has to be polled to its end.
+        return await undo(call, args, None)
+    return _NEVER_LANDED
 
 
 async def _withdraw(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel) -> Undone:
-    """Undo a call that is pending, and check that this has stopped it."""
+    """Undo a call that is pending, and check that this has stopped it.
+
+    Raises:
+        ToolUnavailable: The call can't be stopped, or was not. The undo is then retried until the call has ended.
+    """
     if not tool.undoes_without_result(call):
         raise ToolUnavailable(_STILL_PENDING)
     undone = await undo(call, args, None)
     try:
-        stopped = (await _ask(tool, call, args)).answer is ProbeAnswer.NOT_LANDED
+        probed = await _definite_probe(tool, call, args)
+        is_stopped = probed.answer is ProbeAnswer.NOT_LANDED
     except StillPending:
-        stopped = False
-    if not stopped:
+        is_stopped = False
+    if not is_stopped:
         raise ToolUnavailable(_STILL_PENDING)
     return undone
 
@@ -157,6 +262,7 @@ async def _undo_finished(
 ) -> Undone:
     """Undo a call that was pending, and that the probe has now found."""
     if result is not None and not tool.undoes_without_result(call):
+        # Once the call is undone, no probe can find its result again. So the history has to get the result first.
         raise ToolUnavailable("the call has just finished, and its saga records that first")
     undone = await undo(call, args, result)
     if not undone.effective:
@@ -166,21 +272,24 @@ async def _undo_finished(
 
 
 async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
+    """Whether the tool has a probe, and that says that the call is pending."""
+    if tool.probe is None:
+        return False
     try:
-        if tool.probe is not None:
-            await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+        await tool.probe(_as_forward_call(call), args)
     except StillPending:
         return True
     return False
 
 
-async def _ask(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+async def _definite_probe(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    """Return the probe's "landed" or "not landed". Without either, this raises, so that no undo runs on a guess."""
     if tool.probe is None:
         raise ToolRefused(
             "not undone, because the call's outcome is unknown and the tool has no probe, so the effect could be "
             "another party's: check it at the provider"
         )
-    probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+    probed = await tool.probe(_as_forward_call(call), args)
     if probed.answer is ProbeAnswer.UNKNOWN:
         raise ToolUnavailable("the probe can't tell whether the call had its effect")
     return probed
@@ -196,18 +305,32 @@ def read_environment() -> dict[str, str]:
     """Hash the working folder and the variables that name a host, account or the like, without URL passwords."""
     values = {"working folder": str(Path.cwd())}
     for name, value in os.environ.items():
-        words = {*name.upper().split("_")}
-        if words & _PLACES and not words & _SECRETS and not name.startswith(_OF_TOOLS):
-            values[name] = re.sub(r"(?<=://)[^/@]*@|password=[^&; ]*", "", value)
+        if _names_a_place(name):
+            values[name] = _CREDENTIALS.sub("", value)
     return {name: hashlib.sha256(os.fsencode(value)).hexdigest()[:8] for name, value in values.items()}
 
 
+def _names_a_place(variable: str) -> bool:
+    """Whether an environment variable is like ``DATABASE_URL``, and unlike ``DB_PASSWORD`` or ``PIP_INDEX_URL``."""
+    words = set(variable.upper().split("_"))
+    if words & _SECRETS or variable.startswith(_OF_TOOLING):
+        return False
+    return bool(words & _PLACES)
+
+
 async def check_environment(call: StepContext) -> None:
-    """Raise ``ToolUnavailable`` if the process of an undo or probe differs from the one that made the call."""
-    if not call.environment or call.queue == activity.info().task_queue:
+    """Raise ``ToolUnavailable`` if the process of an undo or probe differs from the one that made the call.
+
+    A variable that this process lacks counts as no difference.
+    """
+    if not call.environment:
+        return
+    is_calling_process = call.queue == activity.info().task_queue
+    if is_calling_process:
         return
     here = await asyncio.to_thread(read_environment)
-    if differing := [name for name, digest in call.environment if here.get(name, digest) != digest]:
+    differing = [name for name, digest in call.environment if name in here and here[name] != digest]
+    if differing:
         raise ToolUnavailable(
             f"the call was made with another {differing[0]} than this process has: run the application with the "
             "original value. If the difference does not matter, name the application, as in Countermand(name=...)"

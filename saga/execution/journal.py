@@ -1,4 +1,8 @@
-"""The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes."""
+"""The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes.
+
+So the audit log costs a saga one activity, however many steps it has. Entries have only digests of arguments, results
+and reasons. The rest of this module keeps a saga's payloads and its history within Temporal's size limits.
+"""
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -49,13 +53,15 @@ _APPEND_TIMEOUT = timedelta(seconds=2)
 """How long a saga's result waits for the log, at most."""
 
 _REPEATED_BYTES = 128_000
+"""The budget for the arguments and results of the steps that ``once_per`` did not repeat."""
 
 
 class Journal:
     """Collects one workflow's audit entries about a saga, and appends them at its close if the worker has a log."""
 
     def __init__(self, saga_id: str, principal: Principal = ANONYMOUS) -> None:
-        self._saga_id, self._principal = saga_id, principal
+        self._saga_id = saga_id
+        self._principal = principal
         self._worker_has_log = HAS_LOG in workflow.extern_functions()
         # A replay learns only at the close whether the original worker had a log.
         self._enabled = self._worker_has_log or workflow.unsafe.is_replaying()
@@ -72,8 +78,16 @@ class Journal:
 
     def record_verdict(self, tool: str, args: str, *, rule: str, verdict: Ruling, step_no: int | None = None) -> None:
         """Record the guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless it becomes a step."""
-        call = {"step_no": step_no, "tool": tool, "args": args, "principal": self._principal}
-        self._add(VerdictEntry, "guard", rule=rule, verdict=verdict, **call)
+        self._add(
+            VerdictEntry,
+            "guard",
+            rule=rule,
+            verdict=verdict,
+            step_no=step_no,
+            tool=tool,
+            args=args,
+            principal=self._principal,
+        )
 
     def record_step(self, step: Step, *, needs_approval: bool = False) -> None:
         """Record a new step, and the guard's verdict on it."""
@@ -97,15 +111,23 @@ class Journal:
 
     def record_outcome(self, step: Step) -> None:
         """Record a forward call's outcome, once per step."""
-        if self._enabled and step not in self._with_outcome:
-            self._with_outcome.add(step)
-            ended = {"outcome": step.outcome or Outcome.UNKNOWN, "repeated": step.was_done_before}
-            self._add(OutcomeEntry, step.completed_by, step, result=result_digest(step), **ended)
+        if not self._enabled or step in self._with_outcome:
+            return
+        self._with_outcome.add(step)
+        self._add(
+            OutcomeEntry,
+            step.completed_by,
+            step,
+            result=result_digest(step),
+            outcome=step.outcome or Outcome.UNKNOWN,
+            repeated=step.was_done_before,
+        )
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
         """Record that an undo finished or failed."""
-        ended = {"compensation": step.compensation, "verified": step.verified}
-        self._add(UndoEntry, actor, step, undo_no=step.undo_no or 1, **ended)
+        self._add(
+            UndoEntry, actor, step, undo_no=step.undo_no or 1, compensation=step.compensation, verified=step.verified
+        )
 
     def record_recovery(self, closed_as: str, state: SagaState) -> None:
         """Record that the janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
@@ -122,20 +144,29 @@ class Journal:
 
     async def close(self, report: SagaReport, record: Callable[[], ClosedSaga | None]) -> None:
         """Append all entries and the saga's record. An unavailable log delays its result by two seconds at most."""
-        # This way round, the usual answer adds nothing to the history.
+        # A replay has to do what the original worker did, so the answer is recorded. Only "yes" adds an event to the
+        # history, which is why the question is about the rare case.
         if recorded_answer("unaudited", answer=not self._worker_has_log):
             return
-        cause = report.cause
-        why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}
+
+        why: dict[str, object] = {}
+        if (cause := report.cause) is not None:
+            why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)}
         self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
-        submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
+
+        submitted = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries))
+        # A workflow for residuals that is reopened closes again, and then submits only its new entries.
+        self._entries = []
         await uninterrupted(_append(submitted, record()))
 
     def _add(self, kind: type[Entry], actor: str, step: Step | None = None, /, **fields: object) -> None:
-        if self._enabled:
-            base = {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
-            of_step = {"step_no": step.no, "key": step.call.step_key} if step else {}
-            self._entries.append(kind.model_validate({**base, **of_step, **fields}))
+        """Add an entry, with its number, its time, and the number and key of ``step`` if it is about one."""
+        if not self._enabled:
+            return
+        common: dict[str, object] = {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
+        if step is not None:
+            common.update(step_no=step.no, key=step.call.step_key)
+        self._entries.append(kind.model_validate({**common, **fields}))
 
 
 async def _append(entries: SagaEntries, closed: ClosedSaga | None) -> None:
@@ -156,6 +187,7 @@ async def _append(entries: SagaEntries, closed: ClosedSaga | None) -> None:
 
 
 async def _retry_in_background(entries: SagaEntries, closed: ClosedSaga | None) -> None:
+    """Leave the append to a workflow that retries it, so that an outage of the log does not hold up the saga."""
     try:
         # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
         await workflow.start_child_workflow(
@@ -193,17 +225,19 @@ class InFlight:
     async def acquire(self, step: Step) -> None:
         """Wait until a call may be sent. Raises ``CancelledError`` if it is cancelled first."""
         size = json_bytes(step.args) + _snapshot_bytes(step)
-        # All waiting calls wake up when there is room for one of them.
+        # All waiting calls wake up when there is room for one of them, so each has to look again.
         while not self._fits(size):
             await workflow.wait_condition(lambda: self._fits(size))
         self._bytes[step] = size
 
     def release(self, step: Step) -> None:
-        """Free the bytes of a call that has ended, and its probe too."""
+        """Free the bytes of a call, once it has ended, and so has any probe that carries its arguments again."""
         self._bytes.pop(step, None)
 
     def _fits(self, size: int) -> bool:
-        return not self._bytes or sum(self._bytes.values()) + size <= IN_FLIGHT_BYTES
+        # A call that is over the limit by itself would otherwise wait forever.
+        is_alone = not self._bytes
+        return is_alone or sum(self._bytes.values()) + size <= IN_FLIGHT_BYTES
 
 
 def too_large(step: Step) -> str | None:
@@ -214,15 +248,17 @@ def too_large(step: Step) -> str | None:
 def limit_reached(steps: int) -> str | None:
     """Return why a saga with ``steps`` steps is full, or None. The limits leave its history room for the undos."""
     info = workflow.info()
-    size, events = info.get_current_history_size(), info.get_current_history_length()
-    why = None
+    size = info.get_current_history_size()
+    events = info.get_current_history_length()
     if steps >= MAX_STEPS:
         why = f"it has {steps} steps, and a saga may have {MAX_STEPS}"
     elif size >= HISTORY_BYTES:
         why = f"its history has {size:,} bytes, and may have {HISTORY_BYTES:,} while it takes steps"
     elif events >= HISTORY_EVENTS:
         why = f"its history has {events:,} events, and may have {HISTORY_EVENTS:,} while it takes steps"
-    return f"the saga is full: {why}" if why is not None else None
+    else:
+        return None
+    return f"the saga is full: {why}"
 
 
 # Steps passed from one workflow to another, without the payloads that would exceed Temporal's size limits.
@@ -231,14 +267,17 @@ def limit_reached(steps: int) -> str | None:
 def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[RecordedStep, ...]:
     """Return the steps, dropping the arguments and results that exceed the budget. The histories still have them.
 
+    A step that loses them gets their digests as ``left_out``, by which ``read_left_out`` finds them again.
+
     Args:
         steps: The steps; one that is slim already stays slim.
         budget: Bytes of JSON for the arguments and results of all steps together.
     """
     carried: list[RecordedStep] = []
     for step in steps:
-        size = json_bytes(step.args) + (0 if step.result is None else json_bytes(step.result))
-        size += _snapshot_bytes(step)
+        size = json_bytes(step.args) + _snapshot_bytes(step)
+        if step.result is not None:
+            size += json_bytes(step.result)
         if size > budget:
             left_out = LeftOut(args=args_digest(step), result=result_digest(step))
             carried.append(step.model_copy(update={"args": {}, "result": None, "snapshot": None, "left_out": left_out}))
@@ -259,7 +298,8 @@ def repeated_steps(steps: Iterable[Step]) -> tuple[RecordedStep, ...]:
 
 def same_call(step: Step, other: Step) -> bool:
     """Whether two runs' steps are the same call: same number, tool and arguments."""
+    if step.no != other.no or step.tool.name != other.tool.name:
+        return False
     if step.left_out is None and other.left_out is None:
-        return (step.no, step.tool.name, step.args) == (other.no, other.tool.name, other.args)
-    named = (step.no, step.tool.name, args_digest(step))
-    return named == (other.no, other.tool.name, args_digest(other))
+        return step.args == other.args
+    return args_digest(step) == args_digest(other)

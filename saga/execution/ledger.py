@@ -1,4 +1,8 @@
-"""The saga's ledger: what the parts of the executor share while the saga runs."""
+"""The saga's ledger: what the parts of the executor share while the saga runs.
+
+The step runner, the rollback and the undos all work on one ``Ledger``. A workflow that finishes another workflow's
+rollback builds its own ledger from the recorded steps, and so runs the same undos.
+"""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -30,8 +34,17 @@ from countermand.saga.model.types import Effect, JsonObject, Outcome, Principal,
 _RECORD_BYTES = 128_000
 """The record's budget for arguments and results. The append activity reads the rest from the history."""
 
-NOT_YET, NOT_AWAITED, INVALID = "NotYet", "NotAwaited", "InvalidCompletion"
-"""Why a completion is rejected: its step is busy, does not wait for it, or will never take it."""
+NOT_YET = "NotYet"
+"""The error type for a completion whose step is busy, and may take it later."""
+
+NOT_AWAITED = "NotAwaited"
+"""The error type for a completion whose step does not wait for it."""
+
+INVALID = "InvalidCompletion"
+"""The error type for a completion that its step will never take."""
+
+_GIVING_UP = {CauseKind.ABORTED, CauseKind.ERROR, CauseKind.NOT_COMMITTED, CauseKind.REFUSED, CauseKind.NO_EFFECT}
+"""The causes with which an agent's run ends when it gives up."""
 
 _MAX_HINTS = 200
 """How many hints (completions with status ``changed``) a workflow accepts, so that they can't fill its history."""
@@ -45,6 +58,15 @@ class Ledger:
         steps: The steps taken over from another workflow, if any.
         options: How the saga runs.
         principal: On whose behalf it runs.
+
+    Attributes:
+        planned_irreversible: For a fixed plan, how many irreversible steps it has; None for any other saga.
+        failure: The first cause that has failed the saga. From then on it can only be rolled back.
+        continues_kept: The saga continues a run whose earlier calls another saga has kept.
+        undeclared: The tools that have run outside the saga, and that no rollback undoes.
+        answer: What a repeat of the saga's request gets.
+        thread: The thread or the conversation in which the saga runs.
+        four_eyes: Whether a job that revokes the saga needs the confirmation of a second person.
     """
 
     def __init__(self, saga_id: str, steps: list[Step], options: SagaOptions, principal: Principal) -> None:
@@ -69,6 +91,7 @@ class Ledger:
     @property
     def pending(self) -> tuple[PendingStep, ...]:
         """The calls and undos that the saga waits for."""
+        # An undo that is overdue keeps its wait, only to accept a late completion.
         return tuple(
             step.wait.pending for step in self.steps if step.wait and step.compensation is not Compensation.FAILED
         )
@@ -84,12 +107,14 @@ class Ledger:
         Returns:
             The error for a caller that has to be stopped.
         """
-        self.failure = self.failure or cause.model_copy(update={"undeclared": self.undeclared or cause.undeclared})
+        if self.failure is None:
+            self.failure = cause.model_copy(update={"undeclared": self.undeclared or cause.undeclared})
         return SagaFailed(self.failure)
 
     def enter(self, state: SagaState) -> None:
-        """Change the saga's state."""
-        self.state, self._entered = state, workflow.now()
+        """Change the saga's state, publish it in the search attributes, and count an ending in the metrics."""
+        self.state = state
+        self._entered = workflow.now()
         publish_state(self.options, state, self.principal)
         if state is SagaState.COMPENSATING:
             self._rollback_began = workflow.now()
@@ -101,13 +126,15 @@ class Ledger:
         await self.journal.close(report, partial(self._record, report))
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
-        """Build the saga's record, or return None if the saga only read or committed no effect.
-
-        A ``once_per`` claim needs a record, and is deleted with it.
-        """
+        """Build the saga's record, or return None if the saga only read or committed no effect."""
         effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
-        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect or step.claims for step in effects):
+        if not effects:
             return None
+        # A ``once_per`` claim needs a record even without an effect, because the claim is deleted with the record.
+        leaves_something = any(step.may_be_in_effect or step.claims for step in effects)
+        if report.state is SagaState.COMMITTED and not leaves_something:
+            return None
+
         return ClosedSaga(
             id=self.saga_id,
             state=report.state,
@@ -116,7 +143,8 @@ class Ledger:
             residuals=report.residuals,
             steps=slim((step.recorded() for step in effects), _RECORD_BYTES),
             started=workflow.info().workflow_start_time,
-            # Not now: the workflow that took over its residuals may have ended meanwhile.
+            # Of two records, the one that was decided later counts. With the present time, this record could replace
+            # that of the workflow which took over the residuals, and has ended meanwhile.
             decided=self._entered or workflow.now(),
             options=self.options,
             request=workflow.memo_value(REQUEST, ""),
@@ -127,29 +155,33 @@ class Ledger:
         )
 
     def _failed_tool(self, cause: Cause) -> str | None:
-        # An agent that gives up after a refusal names no step.
-        by_agent = {CauseKind.ABORTED, CauseKind.ERROR, CauseKind.NOT_COMMITTED, CauseKind.REFUSED, CauseKind.NO_EFFECT}
-        gave_up = not cause.step_no and cause.kind in by_agent
-        failed = [
-            step
-            for step in self.steps
-            if step.no == cause.step_no or (gave_up and step.failure and step.failure.kind is not CauseKind.CANCELLED)
-        ]
+        """The name of the tool whose call has caused the rollback, if any has."""
+        if cause.step_no:
+            failed = [step for step in self.steps if step.no == cause.step_no]
+        elif cause.kind in _GIVING_UP:
+            # An agent that gives up after a refusal names no step, so the last call that failed by itself is blamed.
+            failed = [step for step in self.steps if step.failure and step.failure.kind is not CauseKind.CANCELLED]
+        else:
+            return None
         return failed[-1].tool.name if failed else None
 
 
-# Takes completions in whichever workflow waits for a step. One that it rejects leaves no event.
+# A *completion* is the report, by a webhook or an operator, that a pending call or undo has ended. A *hint* is a
+# completion that only asks for a poll now. Whichever workflow waits for the step takes them.
 
 
 def check_signature(completion: Completion, approver: str) -> None:
     """Raise ``ApplicationError`` unless a completion is signed as its saga requires. A hint decides nothing."""
-    if completion.status != "changed" and not is_signed(completion.signed_content(), completion.signature, approver):
+    is_hint = completion.status == "changed"
+    if not is_hint and not is_signed(completion.signed_content(), completion.signature, approver):
         raise ApplicationError(f"{NOT_SIGNED} 'countermand saga complete'", type=INVALID, non_retryable=True)
 
 
 def check_reference(completion: Completion, reference: str | None) -> None:
     """Raise ``ApplicationError`` if a completion's provider reference differs from its step's."""
-    if reference is not None and completion.reference not in {None, reference}:
+    if reference is None or completion.reference is None:
+        return
+    if completion.reference != reference:
         message = f"{completion.key} has another reference than {completion.reference!r}"
         raise ApplicationError(message, type=INVALID, non_retryable=True)
 
@@ -158,36 +190,57 @@ class CompletionHandler:
     """Handles the update ``countermand.complete``, which reports on a pending call or undo."""
 
     def __init__(self, steps: Callable[[], Sequence[Step]], approver: str) -> None:
-        self._steps, self._approver, self._hints = steps, approver, 0
+        self._steps = steps
+        self._approver = approver
+        self._hints = 0
 
     def register(self) -> None:
         """Serve the update from now on."""
         workflow.set_update_handler(COMPLETE, self._complete, validator=self._check)
 
     def _complete(self, delivery: Delivery) -> bool:
+        """Hand a completion to the step's wait, which wakes the task that acts on it."""
         step, wait = self._awaiting(delivery.completion)
         if delivery.completion.status == "changed":
             wait.hinted = True
             self._hints += 1
         else:
-            wait.delivery, wait.listening = delivery, False
+            wait.delivery = delivery
+            wait.listening = False
         if wait.pending.undo:
-            # After its deadline, it was left to a person.
+            # An undo that was overdue has failed, and is left to a person. This makes the workflow take it up again.
             step.compensation = Compensation.PENDING
         return True
 
     def _check(self, delivery: Delivery) -> None:
+        """The update's validator. A completion that it rejects leaves no event in the history."""
         check_signature(delivery.completion, self._approver)
-        check_reference(delivery.completion, self._awaiting(delivery.completion)[1].pending.reference)
+        _, wait = self._awaiting(delivery.completion)
+        check_reference(delivery.completion, wait.pending.reference)
 
     def _awaiting(self, completion: Completion) -> tuple[Step, Wait]:
-        step = next((step for step in self._steps() if step.call.step_key == str(step_of(completion))), None)
-        if step is not None and (completion.status != "changed" or self._hints < _MAX_HINTS):
-            if step.wait and step.wait.listening and step.wait.pending.key == completion.key:
-                return step, step.wait
-            running = step.task is not None and not step.task.done()
-            if step.compensation is Compensation.PENDING if completion.undo else running:
-                raise ApplicationError("its step is busy", type=NOT_YET)
+        """The step that waits for a completion, and its wait.
+
+        Raises:
+            ApplicationError: ``NOT_YET`` if the sender should try again, and otherwise ``NOT_AWAITED``.
+        """
+        step_key = str(step_of(completion))
+        step = next((step for step in self._steps() if step.call.step_key == step_key), None)
+        is_excess_hint = completion.status == "changed" and self._hints >= _MAX_HINTS
+        if step is None or is_excess_hint:
+            raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
+
+        wait = step.wait
+        if wait is not None and wait.listening and wait.pending.key == completion.key:
+            return step, wait
+
+        # A webhook can arrive before the answer that says "pending", or during a poll.
+        if completion.undo:
+            is_busy = step.compensation is Compensation.PENDING
+        else:
+            is_busy = step.task is not None and not step.task.done()
+        if is_busy:
+            raise ApplicationError("its step is busy", type=NOT_YET)
         raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
 
 
@@ -204,6 +257,6 @@ def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:
 
 
 def count_undo(step: Step) -> None:
-    """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it is left to heal."""
+    """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it will be retried."""
     undos = workflow.metric_meter().create_counter("countermand_undos", "Undos that have ended, by tool and outcome.")
     undos.add(1, {"tool": step.tool.name, "outcome": step.compensation})

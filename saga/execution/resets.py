@@ -1,4 +1,14 @@
-"""Resets: an operator sets a workflow back, and it continues as another run of the same id."""
+"""Resets: an operator sets a workflow back, and it continues as another run of the same id.
+
+A reset sets back the saga's ledger, but not the world. Say the first run has booked a hotel as step 2, and is reset to
+just after step 1. The new run does not know of that booking:
+
+- If it books the same hotel as step 2, it uses the same key, and the call counts as a retry.
+- If it makes another call, the booking would remain unnoticed. So the saga is rolled back, with the booking.
+
+To tell these apart, a run that a reset has created reads the histories of the earlier runs before each step, before
+it commits, and before it undoes anything.
+"""
 
 from datetime import timedelta
 
@@ -20,9 +30,13 @@ from countermand.saga.model.types import Outcome
 
 
 def first_reached_after_reset(point: str) -> bool:
-    """Whether the workflow reaches this point for the first time, in a run that a reset created."""
+    """Whether the workflow reaches this point for the first time, in a run that a reset created.
+
+    The answer is recorded under the name ``point``. So a replay of the part before the reset still gets False.
+    """
     info = workflow.info()
-    return recorded_answer(f"reset: {point}", answer=info.run_id != info.original_execution_run_id)
+    was_reset = info.run_id != info.original_execution_run_id
+    return recorded_answer(f"reset: {point}", answer=was_reset)
 
 
 async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause | None:
@@ -34,22 +48,29 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
 
     Args:
         ledger: The ledger of this run.
-        before: The step that is about to run; None: all steps count. If an earlier run called it, that call may still
-            land, so this one is not the first attempt.
+        before: The number of the step that is about to run; None if all steps count. If an earlier run made the same
+            call, that may still land, so this also marks the step as having a stray attempt.
     """
     recorded = await _steps_recorded_by_all_runs(ledger.saga_id)
     undone = {step.no for step in recorded if step.compensation is not Compensation.NONE}
+
+    relied_on = ledger.steps
     if before is not None:
-        step = ledger.steps[before - 1]
-        if step.no in undone:
+        relied_on = ledger.steps[: before - 1]
+        next_step = ledger.steps[before - 1]
+        if next_step.no in undone:
+            return _conflict(next_step, "undone before the workflow was reset")
+        if any(earlier.may_be_in_effect and same_call(earlier, next_step) for earlier in recorded):
+            next_step.stray_attempt = True
+
+    for step in relied_on:
+        counts_as_done = step.may_be_in_effect and step.outcome is Outcome.DONE
+        if counts_as_done and step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
-        if any(earlier.may_be_in_effect and same_call(earlier, step) for earlier in recorded):
-            step.stray_attempt = True
-    for step in ledger.steps[: None if before is None else before - 1]:
-        if step.no in undone and step.may_be_in_effect and step.outcome is Outcome.DONE:
-            return _conflict(step, "undone before the workflow was reset")
+
     for step in _missing(recorded, ledger):
-        if before is None or step.no <= before:
+        may_yet_be_repeated = before is not None and step.no > before
+        if not may_yet_be_repeated:
             return _conflict(step, "done before the workflow was reset, and not decided again")
     return None
 
@@ -71,12 +92,13 @@ async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
         recovery = await describe_workflow(activity.client(), f"{RECOVER}{saga_id}")
     if recovery is None or recovery.status is not WorkflowExecutionStatus.RUNNING:
         return steps
-    return tuple(
-        step.model_copy(update={"compensation": Compensation.PENDING})
-        if step.compensation is Compensation.NONE
-        else step
-        for step in steps
-    )
+    return tuple(_with_undo_begun(step) for step in steps)
+
+
+def _with_undo_begun(step: RecordedStep) -> RecordedStep:
+    if step.compensation is not Compensation.NONE:
+        return step
+    return step.model_copy(update={"compensation": Compensation.PENDING})
 
 
 @activity.defn(name="newest_run")
@@ -98,6 +120,7 @@ async def reset_since(workflow_id: str, run_id: str) -> bool:
 
 
 async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
+    """Read the saga's steps from the histories of all its runs, this one included."""
     # Retried without a limit: the saga can neither continue nor be undone without the answer.
     recorded = await workflow.execute_activity(
         steps_of_all_runs,
@@ -112,9 +135,10 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
 
 def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:
     """The recorded steps that may be in effect and that this run's ledger lacks."""
-    # That this run did not make a call says nothing about an earlier run's.
+    # A step that was refused in this run does not account for the same call of an earlier run, which may have landed.
     own = [step for step in ledger.steps if step.outcome is not Outcome.REFUSED]
-    return [step for step in recorded if not step.leaves_no_effect and not any(same_call(step, other) for other in own)]
+    in_effect = [step for step in recorded if not step.leaves_no_effect]
+    return [step for step in in_effect if not any(same_call(step, other) for other in own)]
 
 
 def _conflict(step: Step, why: str) -> Cause:

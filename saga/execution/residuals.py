@@ -1,4 +1,14 @@
-"""Finishes a rollback after its caller got an answer: retries undos, watches for late effects, awaits operators."""
+"""Finishes a rollback after its caller got an answer: retries undos, watches for late effects, awaits operators.
+
+A *residual* is an effect that may remain although its saga did not commit. Say a saga has charged a card and booked a
+hotel, and the hotel's undo meets an outage. The caller gets the report ``compensating`` at once, and this workflow
+takes over both steps::
+
+    the hotel's undo is retried for 24 hours, and the refund waits behind it
+    the hotel's undo still fails      the saga needs attention, and operators are notified
+    an operator cancels by phone      they decide ``done_by_hand``
+    the refund runs                   the saga is compensated, and the workflow ends
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -47,6 +57,7 @@ FINISHED = "countermand.finished"
 """The update by which an application reports that it has finished the run of a saga that stopped after its pivot."""
 
 _OPERATOR_WAITS = timedelta(seconds=10)
+"""How long the answer to a decision waits for the undos that the decision has unblocked."""
 
 SLOW_AFTER = timedelta(minutes=5)
 """A rollback that still retries an undo after this time is slow."""
@@ -66,7 +77,7 @@ class Choice(StrEnum):
 
     Attributes:
         RETRY: Run the undo again.
-        KEEP: In a conflict, let the other change stand, and continue the rollback.
+        KEEP: In a conflict, leave the other change in place, and continue the rollback.
         OVERWRITE: In a conflict, undo the call all the same, unless the values have changed again.
         DONE_BY_HAND: Vouch that the effect is gone; this requires a reason. It fails while the tool's probe finds it.
         GIVE_UP: Leave the effect in place; this requires a reason.
@@ -136,10 +147,12 @@ class ResidualsReport(Frozen):
     saga: SagaReport
     decisions: tuple[Decided, ...] = ()
 
-    def settlement(self, decision: Decision) -> Decided:
-        """The answer to a decision that comes after its step was settled."""
-        earlier = [past for past in self.decisions if past.settled and past.decision.step_no == decision.step_no]
-        return earlier[-1] if earlier else Decided(decision=decision, settled=True, detail="it was already undone")
+    def answer_to_late(self, decision: Decision) -> Decided:
+        """The answer to a decision about a step that needs none any more: the decision that resolved it, if any."""
+        for past in reversed(self.decisions):
+            if past.settled and past.decision.step_no == decision.step_no:
+                return past
+        return Decided(decision=decision, settled=True, detail="it was already undone")
 
 
 @workflow.defn(name="ResidualsWorkflow")
@@ -153,50 +166,63 @@ class ResidualsWorkflow:
         self._ledger = Ledger(start.saga_id, self._steps, start.options, self._steps[0].call.principal)
         self._revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
         if start.cause is not None and start.cause.kept:
+            # A recorded step does not say whether its saga has kept it.
             for step in self._steps:
                 step.stays = step.is_finished
-        self._held = [step for step in self._steps if step.is_residual and not (self._revoked and step.irreversible)]
+
+        # The steps that this workflow has to resolve. A revocation is expected to leave its irreversible steps.
+        self._held = [step for step in self._steps if step.is_residual]
+        if self._revoked:
+            self._held = [step for step in self._held if not step.irreversible]
+        # The running undo, check or probe of each step, by the step's number.
+        self._undos: dict[int, asyncio.Task[None]] = {}
+        # The steps of which the audit log already says that they are left to a person.
+        self._recorded_as_left: set[Step] = set()
+
+        # What operators have decided. No undo starts while a decision is being carried out.
+        self._deciding = asyncio.Lock()
+        self._decisions: list[Decided] = []
         self._given_up: set[Step] = set()
         self._accepted = False
-        self._recorded_as_left: set[Step] = set()
-        self._decisions: list[Decided] = []
-        self._deciding = asyncio.Lock()
-        self._undos: dict[int, asyncio.Task[None]] = {}
+
         self._published = self._state()
 
     @workflow.run
     async def run(self, start: ResidualsInput) -> ResidualsReport:
         """Run until every residual is gone or given up; a cancel changes nothing."""
         publish_state(start.options, self._published, self._ledger.principal)
-        watch = asyncio.create_task(self._alert_if_slow())
-        await uninterrupted(self._settle())
-        watch.cancel()
+        alerting = asyncio.create_task(self._alert_if_slow())
+        await uninterrupted(self._resolve_all())
+        alerting.cancel()
         return self.report()
 
     async def _alert_if_slow(self) -> None:
-        def retried() -> list[Step]:
-            waiting = waiting_undos(self._steps)
-            return [step for step in self._held if step.is_retried and step not in waiting]
-
+        """Notify operators if an undo is still being retried after ``SLOW_AFTER``, and mark the workflow meanwhile."""
         while True:
-            await workflow.wait_condition(lambda: bool(retried()))
+            await workflow.wait_condition(lambda: bool(self._retried()))
             await workflow.sleep(SLOW_AFTER, summary="is the rollback slow?")
-            if steps := retried():
+            if steps := self._retried():
                 workflow.upsert_memo({SLOW: True})
                 await alert_slow_rollback(self._start.saga_id, steps[-1])
-                await workflow.wait_condition(lambda: not retried())
+                await workflow.wait_condition(lambda: not self._retried())
                 workflow.upsert_memo({SLOW: None})
 
-    async def _settle(self) -> None:
+    def _retried(self) -> list[Step]:
+        """The steps whose undo or probe is being retried, without the steps that only wait behind them."""
+        waiting = waiting_undos(self._steps)
+        return [step for step in self._held if step.is_retried and step not in waiting]
+
+    async def _resolve_all(self) -> None:
+        """The main loop: start the undos that are due, call for a person where needed, and publish each new state."""
         while True:
-            await workflow.wait_condition(
-                lambda: bool(self._due() or self._newly_left()) or self._state() is not self._published or self._ended()
-            )
+            await workflow.wait_condition(self._has_work)
             for step in self._due():
                 self._start_undo(step)
-            if left := self._record_left():
+
+            if newly_left := self._record_left():
                 self._unlock_conflicts()
-                await alert_needs_attention(self._start.saga_id, left)
+                await alert_needs_attention(self._start.saga_id, newly_left)
+
             if self._state() is not self._published:
                 await self._publish(self._state())
             elif self._ended():
@@ -206,81 +232,121 @@ class ResidualsWorkflow:
                 if self._ended():
                     return
 
+    def _has_work(self) -> bool:
+        """Whether the main loop has something to do."""
+        if self._due() or self._newly_left():
+            return True
+        return self._state() is not self._published or self._ended()
+
     def _unlock_conflicts(self) -> None:
         """Let other sagas change an object while its conflict waits for a person, which may take days.
 
         Only the steps of ``restorable`` tools can allow that, since their undos compare the values again.
         """
         waiting = waiting_undos(self._steps)
-        stopped = [step for step in self._held if waiting.get(step, step).conflict is not None]
-        self._ledger.locks.release(step for step in stopped if step.tool.reads_first)
+        unlocked: list[Step] = []
+        for step in self._held:
+            # A step is stopped by its own conflict, or by that of the step which it waits for.
+            blocker = waiting.get(step, step)
+            if blocker.conflict is not None and step.tool.reads_first:
+                unlocked.append(step)
+        self._ledger.locks.release(unlocked)
 
     def _due(self) -> list[Step]:
-        """Return the steps whose undo or check can begin now, at most one per step number (the activity id)."""
+        """Return the steps whose undo or check can begin now, the last step first."""
         if self._deciding.locked():
             return []
         waiting = waiting_undos(self._steps)
-        due = {step.no: step for step in self._open() if not step.needs_person and step not in waiting}
-        return [step for no, step in reversed(due.items()) if no not in self._undos]
+        ready = [step for step in self._unresolved() if not step.needs_person and step not in waiting]
+        # After a reset, two steps may have one number. The number is the undo's activity id, so they take turns.
+        by_number = {step.no: step for step in ready}
+        return [step for step in reversed(by_number.values()) if step.no not in self._undos]
 
     def _start_undo(self, step: Step) -> None:
-        undo = check_again if step.awaits_check else undo_step
-        attempt = probe_pivot(self._ledger, step) if step.irreversible else undo(self._ledger, step, healing=True)
-        self._undos[step.no] = asyncio.create_task(attempt)
-        self._undos[step.no].add_done_callback(lambda _: self._undos.pop(step.no))
+        """Start one attempt at whatever a step needs next. When that has ended, the main loop looks at it again."""
+        if step.irreversible:
+            attempt = probe_pivot(self._ledger, step)
+        elif step.awaits_check:
+            attempt = check_again(self._ledger, step, in_background=True)
+        else:
+            attempt = undo_step(self._ledger, step, in_background=True)
+        task = asyncio.create_task(attempt)
+        self._undos[step.no] = task
+        task.add_done_callback(lambda _: self._undos.pop(step.no))
 
     async def _stop_undo(self, step: Step) -> None:
+        """Cancel a step's attempt and wait for its end, so that it can't overlap with an operator's decision."""
         if step.no in self._undos:
             self._undos[step.no].cancel()
             await workflow.wait_condition(lambda: step.no not in self._undos)
 
     def _newly_left(self) -> list[Step]:
+        """The steps that are left to a person, and of which the audit log does not say so yet."""
         return [step for step in self._held if step.needs_person and step not in self._recorded_as_left]
 
     def _record_left(self) -> list[Step]:
-        left = self._newly_left()
-        for step in left:
+        """Give each step that is newly left to a person its audit entry, and return those steps."""
+        newly_left = self._newly_left()
+        for step in newly_left:
             self._recorded_as_left.add(step)
             self._ledger.journal.record_residual(step, decision="left", by="executor", reason="")
-        return left
+        return newly_left
 
     async def _publish(self, state: SagaState) -> None:
+        """Announce a new state of the saga: to the metrics, in the search attributes, and to its conversation."""
         if self._published is SagaState.COMPENSATING:
+            # The saga's own workflow could not count this ending, since the rollback was still under way.
             measure_ending(state, workflow.info().workflow_start_time)
         self._published = state
         publish_state(self._start.options, state, self._ledger.principal)
+
         session = self._steps[0].call.session
-        if session is not None and state not in {SagaState.COMPENSATING, SagaState.COMMITTED}:
+        is_end_of_rollback = state not in {SagaState.COMPENSATING, SagaState.COMMITTED}
+        if session is not None and is_end_of_rollback:
             # The conversation may have ended.
             with suppress(FailureError):
                 await workflow.get_external_workflow_handle(session).signal(SETTLED, self.report().saga)
 
     @workflow.update(name="countermand.decide")
     async def decide(self, decision: Decision) -> Decided:
-        """Carry out a decision; for a step that is settled already, return how it was settled."""
+        """Carry out an operator's decision. For a step that is resolved already, return how it was resolved."""
         async with self._deciding:
-            step = next((step for step in self._open() if step.no == decision.step_no), None)
-            if step is not None:
-                await self._stop_undo(step)
-            if step is None or step.leaves_no_effect:
-                return self.report().settlement(decision)
-            actor = f"operator:{decision.by}"
-            self._record_left()
-            self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
-            detail = await self._carry_out(decision, step, actor)
-            settled = step not in self._open() or not step.may_be_in_effect
-            if step not in self._open():
-                step.wait = None
-                self._ledger.locks.release([step])
-            self._unlock_conflicts()
-            decided = Decided(decision=decision, settled=settled, detail=detail)
-            self._decisions.append(decided)
-        if settled:
+            step = next((step for step in self._unresolved() if step.no == decision.step_no), None)
+            if step is None:
+                return self.report().answer_to_late(decision)
+            await self._stop_undo(step)
+            if step.leaves_no_effect:
+                # The undo that was running has succeeded before the cancel reached it.
+                return self.report().answer_to_late(decision)
+            decided = await self._decide(decision, step)
+
+        if decided.settled:
             # The operator sees the undos that waited for this step, if they are quick.
             await wait_until(lambda: not self._undos and not self._due(), within=_OPERATOR_WAITS)
         return decided
 
+    async def _decide(self, decision: Decision, step: Step) -> Decided:
+        """Audit a decision about a step whose undo is not running, carry it out, and keep its result for the report."""
+        actor = f"operator:{decision.by}"
+        # The audit log has to say that a step was left to a person before it says what that person decided.
+        self._record_left()
+        self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
+        detail = await self._carry_out(decision, step, actor)
+
+        is_resolved = step not in self._unresolved()
+        if is_resolved:
+            step.wait = None
+            self._ledger.locks.release([step])
+        self._unlock_conflicts()
+
+        # A step that only awaits a check is unresolved, but needs no further decision.
+        needs_no_decision = is_resolved or not step.may_be_in_effect
+        decided = Decided(decision=decision, settled=needs_no_decision, detail=detail)
+        self._decisions.append(decided)
+        return decided
+
     async def _carry_out(self, decision: Decision, step: Step, actor: str) -> str:
+        """Do what an operator has chosen, and return a message for them that says what happened."""
         match decision.choice:
             case Choice.RETRY | Choice.OVERWRITE:
                 return await self._undo_again(step, actor, overwrites=decision.choice is Choice.OVERWRITE)
@@ -290,34 +356,51 @@ class ResidualsWorkflow:
             case Choice.DONE_BY_HAND:
                 return await _vouch(step, decision)
             case Choice.GIVE_UP:
-                self._given_up.add(step)
-                self._recorded_as_left.add(step)
-                if not step.needs_person:
-                    step.compensation = Compensation.FAILED
-                # What stays may depend on earlier steps, as a credit does on its debit.
-                waiting = ", ".join(str(other.no) for other in waiting_undos(self._steps) if other.no < step.no)
-                advice = f"; these steps are not undone until you decide them too: {waiting}" if waiting else ""
-                return f"given up: it remains in effect{advice}"
+                return self._give_up(step)
             case Choice.ACCEPT:
-                return self._accept() if self._is_whole() else "not accepted: one of its steps is being undone"
+                # The validator has checked this too, but another decision may have been carried out since.
+                if not self._is_intact():
+                    return "not accepted: one of its steps is being undone"
+                self._accept()
+                return "accepted: the saga is committed"
 
     async def _undo_again(self, step: Step, actor: str, *, overwrites: bool) -> str:
+        """Run a step's undo for an operator who waits, and return a message that says how it ended."""
         if step.may_be_in_effect:
             await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
+
         if step.compensation is Compensation.PENDING:
-            # It may need a person once more.
+            # If the retries fail too, the step is left to a person once more, which needs a new entry and alert.
             self._recorded_as_left.discard(step)
-            retried = f"the undo failed again, and is retried in the background: {step.undo_error}"
-            return str(step.wait.pending) if step.wait else retried
+            if step.wait:
+                return str(step.wait.pending)
+            return f"the undo failed again, and is retried in the background: {step.undo_error}"
         if step.may_be_in_effect:
             return f"the undo failed again: {step.undo_error}"
         return "undone" if step.leaves_no_effect else "undone; it will be checked again"
+
+    def _give_up(self, step: Step) -> str:
+        """Leave a step's effect in place for good, and return a message that names the steps which it blocks."""
+        self._given_up.add(step)
+        # The operator knows of this step, so it needs no alert.
+        self._recorded_as_left.add(step)
+        if not step.needs_person:
+            step.compensation = Compensation.FAILED
+
+        # The earlier undos keep waiting: what stays may depend on their steps, as a credit does on its debit.
+        blocked = [str(other.no) for other in waiting_undos(self._steps) if other.no < step.no]
+        message = "given up: it remains in effect"
+        if blocked:
+            message += f"; these steps are not undone until you decide them too: {', '.join(blocked)}"
+        return message
 
     @workflow.update(name=FINISHED)
     async def finished(self, by_saga: str) -> SagaReport:
         """Commit a saga that stopped after its pivot, if it is intact, because ``by_saga`` has finished its run."""
         async with self._deciding:
-            if self._is_whole() and can_go_forward(self.report().saga) and all(s.call.request for s in self._held):
+            # Only the calls of a graph's run have request ids. Any other saga has no run that another could finish.
+            is_run_of_graph = all(step.call.request for step in self._held)
+            if is_run_of_graph and self._is_intact() and can_go_forward(self.report().saga):
                 self._record_left()
                 for step in self._held:
                     self._ledger.journal.record_residual(step, decision=Choice.ACCEPT, by="executor", reason=by_saga)
@@ -325,61 +408,84 @@ class ResidualsWorkflow:
         await workflow.wait_condition(lambda: self._published is self._state())
         return self.report().saga
 
-    def _is_whole(self) -> bool:
-        """Whether the saga has stopped after its pivot, and nothing of it was undone since."""
-        untouched = all(step.compensation is Compensation.NONE and step not in self._given_up for step in self._held)
-        return self._ledger.pivoted and untouched and not self._revoked
+    def _is_intact(self) -> bool:
+        """Whether the saga has stopped after its pivot, and nothing of it was undone since. Only then can it commit."""
+        if not self._ledger.pivoted or self._revoked:
+            return False
+        return all(step.compensation is Compensation.NONE and step not in self._given_up for step in self._held)
 
-    def _accept(self) -> str:
+    def _accept(self) -> None:
+        """Count the saga as committed. Its steps are then no residuals, and need no locks."""
         self._accepted = True
         self._ledger.locks.release(self._held)
-        return "accepted: the saga is committed"
 
     @workflow.signal(name="countermand.reopen")
     def reopen(self, steps: tuple[RecordedStep, ...]) -> None:
         """Take over steps from a later run, a reconciliation or a late attempt; they replace what was known of them."""
         self._accepted = False
-        for step in (Step.of(recorded, served_tools()) for recorded in steps):
-            same = (step.call.step_key, step.tool.name)
-            known = next((other for other in self._steps if (other.call.step_key, other.tool.name) == same), None)
-            if known is not None:
-                # A watch that starts again would forget under which key a check has had its effect.
-                is_behind = step.awaits_check and known.check is not None
-                if known in self._open() and (step.compensation is Compensation.NONE or is_behind):
-                    continue
-                if known.no in self._undos:
-                    self._undos[known.no].cancel()
-                self._steps.remove(known)
-            self._steps.append(step)
-            self._held = [other for other in self._held if other is not known] + (
-                [] if step.leaves_no_effect else [step]
-            )
+        for recorded in steps:
+            self._take_over(Step.of(recorded, served_tools()))
         self._steps.sort(key=lambda step: step.no)
+
+    def _take_over(self, step: Step) -> None:
+        """Add a step, in place of an older version of it, unless this workflow is further with that version."""
+        known = self._known_version_of(step)
+        if known is not None:
+            says_nothing_of_undo = step.compensation is Compensation.NONE
+            # A watch that started again would lose the key under which a check has had its effect.
+            would_restart_watch = step.awaits_check and known.check is not None
+            if known in self._unresolved() and (says_nothing_of_undo or would_restart_watch):
+                return
+            if known.no in self._undos:
+                self._undos[known.no].cancel()
+            self._steps.remove(known)
+
+        self._steps.append(step)
+        self._held = [other for other in self._held if other is not known]
+        if not step.leaves_no_effect:
+            self._held.append(step)
+
+    def _known_version_of(self, step: Step) -> Step | None:
+        """The step of the same call, if any. After a reset, two calls of different tools may have one key."""
+        for known in self._steps:
+            if known.call.step_key == step.call.step_key and known.tool.name == step.tool.name:
+                return known
+        return None
 
     @decide.validator
     def _check(self, decision: Decision) -> None:
-        saga_id, approver = self._start.saga_id, self._start.options.approver
-        if not is_signed(decision.signed_content(saga_id), decision.signature, approver):
+        """Reject a decision that is not signed, or does not fit its step. It then leaves no event in the history."""
+        saga_id = self._start.saga_id
+        if not is_signed(decision.signed_content(saga_id), decision.signature, self._start.options.approver):
             raise ApplicationError(f"{saga_id}: {NOT_SIGNED} 'countermand saga resolve'")
+
         step = next((step for step in self._held if step.no == decision.step_no), None)
         if step is None:
             held = ", ".join(str(step.no) for step in self._held)
             raise ApplicationError(f"step {decision.step_no} has no residual: choose one of these steps: {held}")
-        if decision.choice in {Choice.DONE_BY_HAND, Choice.GIVE_UP, Choice.ACCEPT} and not decision.reason.strip():
+
+        needs_reason = decision.choice in {Choice.DONE_BY_HAND, Choice.GIVE_UP, Choice.ACCEPT}
+        if needs_reason and not decision.reason.strip():
             option = decision.choice.replace("_", "-")
             raise ApplicationError(f"--{option} requires a --reason: it is recorded in the audit log")
-        if decision.choice is Choice.ACCEPT and not self._is_whole():
+        self._check_choice(decision.choice, step)
+
+    def _check_choice(self, choice: Choice, step: Step) -> None:
+        """Raise ``ApplicationError``, which names the alternatives, if a choice is not possible for a step."""
+        if choice is Choice.ACCEPT and not self._is_intact():
             raise ApplicationError(
                 "--accept needs a saga that has stopped after an irreversible step, with no step undone, given up or "
                 "revoked: use --retry, --done-by-hand or --give-up"
             )
-        if decision.choice in {Choice.KEEP, Choice.OVERWRITE} and step.conflict is None:
+        if choice in {Choice.KEEP, Choice.OVERWRITE} and step.conflict is None:
             raise ApplicationError(f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up")
-        if decision.choice is Choice.OVERWRITE and not (step.conflict and step.conflict.fingerprint):
+        # An undo overwrites only the values that the operator has seen, and it recognizes them by their fingerprint.
+        can_overwrite = step.conflict is not None and bool(step.conflict.fingerprint)
+        if choice is Choice.OVERWRITE and not can_overwrite:
             raise ApplicationError(
                 f"{step.tool.name} can't overwrite this: use --keep, or take the change back and --retry"
             )
-        if decision.choice is Choice.RETRY and step.tool.undo is None:
+        if choice is Choice.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 
     @workflow.query(name="countermand.report")
@@ -399,63 +505,79 @@ class ResidualsWorkflow:
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 
     def _state(self) -> SagaState:
-        state = SagaState.COMMITTED if self._accepted else rollback_state(self._steps, revoked=self._revoked)
-        is_resolved = state is SagaState.COMPENSATED or (
-            state is SagaState.PARTLY_COMPENSATED and self._start.final_state is SagaState.KEPT
-        )
-        return self._start.final_state if is_resolved else state
+        """The saga's state, as its steps and the operators' decisions make it now."""
+        if self._accepted:
+            return SagaState.COMMITTED
+        state = rollback_state(self._steps, revoked=self._revoked)
+        final_state = self._start.final_state
+        if state is SagaState.COMPENSATED:
+            return final_state
+        if state is SagaState.PARTLY_COMPENSATED and final_state is SagaState.KEPT:
+            # A saga that keeps its calls leaves effects anyway, so a conceded conflict does not change its state.
+            return final_state
+        return state
 
-    def _open(self) -> list[Step]:
-        undecided = [step for step in self._held if not (step.is_conceded or step in self._given_up)]
-        return [] if self._accepted else [step for step in undecided if not step.leaves_no_effect]
+    def _unresolved(self) -> list[Step]:
+        """The held steps that may still have an effect, unless an operator has decided to leave it."""
+        if self._accepted:
+            return []
+        undecided = [step for step in self._held if not step.is_conceded and step not in self._given_up]
+        return [step for step in undecided if not step.leaves_no_effect]
 
     def _ended(self) -> bool:
-        return not self._open() and not self._undos and workflow.all_handlers_finished()
-
-
-# The notifications about a rollback that does not finish.
+        """Whether the workflow can complete: no step is unresolved, and no undo or update is running."""
+        return not self._unresolved() and not self._undos and workflow.all_handlers_finished()
 
 
 async def _vouch(step: Step, decision: Decision) -> str:
-    """Take a person's word that an effect is gone, unless the provider says otherwise."""
+    """Take a person's word that an effect is gone, unless the provider says otherwise. Returns a message for them."""
+    answer = ProbeAnswer.UNKNOWN
     # In a conflict, a probe can't tell the call's effect from what a person has left.
-    can_probe = step.tool.probe is not None and step.conflict is None and not decision.despite_probe
-    answer = (await call_probe(step)).answer if can_probe else ProbeAnswer.UNKNOWN
+    if step.tool.probe is not None and step.conflict is None and not decision.despite_probe:
+        answer = (await call_probe(step)).answer
     if answer is ProbeAnswer.LANDED:
         return (
             f"not recorded: the probe of {step.tool.name} still finds the effect. If it can't see an undo by hand, "
             "as that of a SQL tool can't, run 'countermand saga resolve' with --despite-probe"
         )
+
+    is_confirmed = answer is ProbeAnswer.NOT_LANDED
     step.compensation = Compensation.DONE
-    step.stray_attempt = False
-    step.evidence = "verified" if answer is ProbeAnswer.NOT_LANDED else "returned"
+    step.evidence = "verified" if is_confirmed else "returned"
     step.vouched_by = decision.by
-    return "done by hand, and its probe agrees" if answer is ProbeAnswer.NOT_LANDED else "done by hand"
+    # The person's word also covers a late request, so no watch follows.
+    step.stray_attempt = False
+    return "done by hand, and its probe agrees" if is_confirmed else "done by hand"
+
+
+# The notifications about a rollback that does not finish.
 
 
 async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
     """Notify operators that these steps need a decision."""
-    left = "; ".join(
-        f"step {step.no} ({step.tool.name}) {_WHY.get(step.residual().status, 'is in effect')}" for step in steps
+    problems: list[str] = []
+    for step in steps:
+        why = _WHY.get(step.residual().status, "is in effect")
+        problems.append(f"step {step.no} ({step.tool.name}) {why}")
+    notification = Notification(
+        kind="needs_attention",
+        title=f"Saga {saga_id} needs attention",
+        body=f"{'; '.join(problems)}. See: countermand saga show {saga_id}",
+        page=f"/sagas/{quote(saga_id)}",
     )
-    body = f"{left}. See: countermand saga show {saga_id}"
-    await notify(
-        Notification(
-            kind="needs_attention", title=f"Saga {saga_id} needs attention", body=body, page=f"/sagas/{quote(saga_id)}"
-        ),
-        once_per=f"{saga_id}/{workflow.uuid4()}",
-    )
+    # A saga may need attention several times, and each time is notified.
+    await notify(notification, once_per=f"{saga_id}/{workflow.uuid4()}")
 
 
 async def alert_slow_rollback(saga_id: str, step: Step) -> None:
     """Notify operators that a step's undo or probe is still being retried, at most once per tool and hour."""
-    body = (
-        f"The {'probe' if step.irreversible else 'undo'} of step {step.no} of saga {saga_id} is still being retried. "
-        "See all such sagas: countermand saga list --state compensating"
-    )
-    await notify(
-        Notification(
-            kind="slow_rollback", title=f"Rollbacks wait for {step.tool.undo_name or step.tool.name}", body=body
+    retried = "probe" if step.irreversible else "undo"
+    notification = Notification(
+        kind="slow_rollback",
+        title=f"Rollbacks wait for {step.tool.undo_name or step.tool.name}",
+        body=(
+            f"The {retried} of step {step.no} of saga {saga_id} is still being retried. "
+            "See all such sagas: countermand saga list --state compensating"
         ),
-        once_per=f"{step.tool.name}/{this_hour()}",
     )
+    await notify(notification, once_per=f"{step.tool.name}/{this_hour()}")

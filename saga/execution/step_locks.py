@@ -1,9 +1,20 @@
-"""Takes and releases the locks of a saga's steps, in whichever workflow runs or undoes them."""
+"""Takes and releases the locks of a saga's steps, in whichever workflow runs or undoes them.
+
+The locks are in tables, which other workflows keep: one for each *shard* of the lock names (``saga/locks``). A saga
+asks a table through a local activity, and gets a lock that it has to wait for by a signal::
+
+    request account:ada     answered: "waiting, behind saga run-7"
+    request it again        2 s later; the activity checks that run-7 still exists
+    signal: granted         run-7 has released the lock
+
+The second part of the module looks up ``once_per`` actions, whose names are locks too.
+"""
 
 import asyncio
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import groupby
@@ -14,14 +25,15 @@ from temporalio.exceptions import ActivityError, FailureError, is_cancelled_exce
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
-from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, Answer, Release, Request, shard_of
+from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
+from countermand.saga.locks.table import Answer, Release, Request
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepKey, saga_id_of
 from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.model.types import JsonObject, Outcome, StepContext
 
 LOCK = "lock:"
 """``lock:<step_no>`` is the id of a request for locks."""
@@ -35,7 +47,25 @@ So a queue that moves gets no such requests, and one that stalls gets about as m
 _REQUEST_TIMEOUT = timedelta(seconds=10)
 _REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=5)
 
-_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
+_FIND_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
+
+_NamesByStep = dict[str, tuple[str, ...]]
+"""The names of some locks, by the key of the step that needs them."""
+
+
+@dataclass
+class _OpenRequest:
+    """A request for locks that a step waits for, and the table's latest answer to it."""
+
+    shard: str
+    request: Request
+    step_no: int
+    answer: Answer
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the request was granted, or has lost a deadlock."""
+        return self.answer.state != "waiting"
 
 
 class StepLocks:
@@ -44,27 +74,34 @@ class StepLocks:
     def __init__(self) -> None:
         self._held: set[Step] = set()
         self._released: set[Step] = set()
-        self._answers: dict[str, Answer] = {}
-        self._step_nos: dict[str, int] = {}
+        # The requests that are being waited for, by their ids, and how many requests there have been in all.
+        self._open: dict[str, _OpenRequest] = {}
+        self._requests_made = 0
+        # By shard, the id of the table that granted its first lock. A release names it, so that a lost table shows.
         self._tables: dict[str, str] = {}
         self._releasing: list[asyncio.Task[None]] = []
 
     @property
     def waits(self) -> tuple[LockWait, ...]:
         """The locks that the workflow is waiting for."""
-        waiting = (answer for answer in self._answers.values() if answer.state == "waiting" and answer.lock)
-        return tuple(
-            LockWait(
-                step_no=self._step_nos[answer.request],
-                lock=answer.lock,
-                holder=saga_id_of(answer.behind),
-                same_user=answer.same_user,
-            )
-            for answer in waiting
-        )
+        waits: list[LockWait] = []
+        for asked in self._open.values():
+            answer = asked.answer
+            # No lock is named until the table has answered for the first time.
+            if answer.state == "waiting" and answer.lock:
+                holder = saga_id_of(answer.behind)
+                waits.append(
+                    LockWait(step_no=asked.step_no, lock=answer.lock, holder=holder, same_user=answer.same_user)
+                )
+        return tuple(waits)
 
     async def acquire(self, steps: Iterable[Step], within: timedelta, *, used: timedelta = timedelta()) -> None:
-        """Take the locks of some steps of one execution, all or none. A part of ``within`` may be ``used`` already.
+        """Take the locks of some steps of one execution, all or none.
+
+        Args:
+            steps: The steps. Those that hold their locks already are skipped.
+            within: How long to wait for any one holder.
+            used: The part of ``within`` that the call has spent waiting in its own process.
 
         Raises:
             ToolBusy: One other saga has kept a lock for ``within``, or this saga has to give way in a deadlock.
@@ -72,35 +109,24 @@ class StepLocks:
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
             return
-        call, left = wanted[0].call, max(within - used, timedelta())
+        call = wanted[0].call
+        left = max(within - used, timedelta())
         workflow.set_signal_handler(ANSWER, self._receive)
-        asked: dict[str, str] = {}
+
+        request_ids: dict[str, str] = {}
         try:
             for shard, names in _by_shard(wanted).items():
-                request = Request(
-                    id=str(workflow.uuid4()),
-                    owner=f"{call.saga_id}:{call.execution}",
-                    workflow_id=workflow.info().workflow_id,
-                    user=digest([call.principal.tenant, call.principal.user]),
-                    steps=names,
-                    at=workflow.now(),
-                    until=workflow.now() + left,
-                    patience=within,
-                )
-                asked[shard], self._step_nos[request.id] = request.id, call.step_no
-                answer = await self._wait(shard, request, left)
-                left = answer.left or timedelta()
-                if answer.state != "granted":
-                    holder = saga_id_of(answer.behind)
-                    workflow.logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, holder)
-                    lock, is_late = answer.lock, answer.state == "waiting"
-                    raise ToolBusy.timed_out(lock, within) if is_late else ToolBusy.deadlocked(lock)
+                request = _request_for(call, names, left=left, patience=within)
+                request_ids[shard] = request.id
+                answer = await self._wait(shard, request, step_no=call.step_no, within=left)
+                _check_granted(answer, call, within)
                 self._tables.setdefault(shard, answer.table)
+                left = answer.left or timedelta()
         except (ToolBusy, asyncio.CancelledError):
-            # By request and not by step, so that a recovery keeps the locks that its saga took.
-            for shard, request_id in asked.items():
-                self._answers.pop(request_id, None)
-                self._send(shard, [request_id])
+            # This names the requests, and not the steps, so that a recovery keeps the locks that its saga took.
+            for shard, request_id in request_ids.items():
+                self._open.pop(request_id, None)
+                self._send_release(shard, [request_id])
             raise
         self._held.update(wanted)
         self._released.difference_update(wanted)
@@ -113,70 +139,109 @@ class StepLocks:
         locking = [step for step in steps if step.call.locks and step not in self._released]
         self._released.update(locking)
         self._held.difference_update(locking)
-        for shard, step_keys in _by_shard(locking).items():
-            self._send(shard, step_keys)
+        for shard, names_by_step in _by_shard(locking).items():
+            self._send_release(shard, names_by_step.keys())
 
     async def flush(self) -> None:
         """Wait until all releases are delivered."""
         while self._releasing:
             await uninterrupted(self._releasing.pop())
 
-    def _send(self, shard: str, keys: Iterable[str]) -> None:
+    def _send_release(self, shard: str, keys: Iterable[str]) -> None:
+        """Start to release the requests or steps with these ids or keys. ``flush`` waits for that."""
         release = Release(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
-    async def _wait(self, shard: str, request: Request, within: timedelta) -> Answer:
+    async def _wait(self, shard: str, request: Request, *, step_no: int, within: timedelta) -> Answer:
         """Ask for locks, and wait for the table's signal for as long as the table allows. Return the last answer.
 
         If the table does not answer, the wait lasts ``within``.
         """
+        asked = _OpenRequest(shard, request, step_no, Answer(request=request.id, state="waiting"))
+        self._open[request.id] = asked
+        self._requests_made += 1
+        await self._ask(asked)
 
-        def is_decided() -> bool:
-            return self._answers[request.id].state != "waiting"
-
-        async def ask() -> Answer:
-            self._receive(await _ask(shard, request, self._step_nos[request.id], is_only=len(self._step_nos) == 1))
-            return self._answers[request.id]
-
-        async def wait_for(left: timedelta, answer: Answer) -> Answer:
-            timeout = asyncio.create_task(workflow.sleep(left, summary="waits for a lock"))
-            try:
-                waited = timedelta()
-                while not (is_decided() or timeout.done()):
-                    pause = max(_ASK_AGAIN * answer.place, waited / 4)
-                    waited += pause
-                    await wait_until(lambda: is_decided() or timeout.done(), within=pause, summary="checks the holder")
-                    # After the timeout too: the holder may have ended without a release.
-                    answer = answer if is_decided() else await ask()
-            finally:
-                timeout.cancel()
-            return answer
-
-        self._answers[request.id] = Answer(request=request.id, state="waiting")
-        answer = await ask()
-        # By the table's clock, since a replay may advance this workflow's differently around a local activity.
-        left = within if answer.left is None else answer.left
-        while not is_decided() and left > timedelta():
-            answer = await wait_for(left, answer)
+        # The table's clock counts, since a replay may advance this workflow's differently around a local activity.
+        left = within if asked.answer.left is None else asked.answer.left
+        while not asked.is_decided and left > timedelta():
+            await self._wait_for_grant(asked, left)
             # The table gives more time if the lock has got another holder.
-            left = answer.left or timedelta()
-        return self._answers.pop(request.id)
+            left = asked.answer.left or timedelta()
+        del self._open[request.id]
+        return asked.answer
+
+    async def _wait_for_grant(self, asked: _OpenRequest, within: timedelta) -> None:
+        """Wait until a request is decided, for up to ``within``.
+
+        The request is repeated now and then, because a holder that has ended without a release causes no signal.
+        """
+        timeout = asyncio.create_task(workflow.sleep(within, summary="waits for a lock"))
+
+        def is_over() -> bool:
+            return asked.is_decided or timeout.done()
+
+        try:
+            waited = timedelta()
+            while not is_over():
+                pause = max(_ASK_AGAIN * asked.answer.place, waited / 4)
+                waited += pause
+                await wait_until(is_over, within=pause, summary="checks the holder")
+                # This asks after the timeout too, so that a call is never refused for a holder that is gone.
+                if not asked.is_decided:
+                    await self._ask(asked)
+        finally:
+            timeout.cancel()
+
+    async def _ask(self, asked: _OpenRequest) -> None:
+        """Send a request to its table, for the first time or again, and note the answer."""
+        is_only = self._requests_made == 1
+        self._receive(await _send_request(asked.shard, asked.request, asked.step_no, is_only=is_only))
 
     def _receive(self, answer: Answer) -> None:
-        if answer.request in self._answers and self._answers[answer.request].state == "waiting":
-            self._answers[answer.request] = answer
+        """Note a table's answer or signal. These can cross, so an older "waiting" must not replace a decision."""
+        asked = self._open.get(answer.request)
+        if asked is not None and not asked.is_decided:
+            asked.answer = answer
 
 
-def _by_shard(steps: Iterable[Step]) -> dict[str, dict[str, tuple[str, ...]]]:
+def _by_shard(steps: Iterable[Step]) -> dict[str, _NamesByStep]:
     """Group the steps' lock names by shard and step key. Shards are sorted, so that two calls can't deadlock."""
-    shards: dict[str, dict[str, tuple[str, ...]]] = {}
+    shards: dict[str, _NamesByStep] = {}
     for step in steps:
-        for shard, names in groupby(sorted(step.call.locks, key=shard_of), shard_of):
-            shards.setdefault(shard, {})[step.call.step_key] = tuple(names)
-    return dict(sorted(shards.items()))
+        for shard, names in groupby(sorted(step.call.locks, key=shard_of), key=shard_of):
+            names_by_step = shards.setdefault(shard, {})
+            names_by_step[step.call.step_key] = tuple(names)
+    return {shard: shards[shard] for shard in sorted(shards)}
 
 
-async def _ask(shard: str, request: Request, step_no: int, *, is_only: bool) -> Answer:
+def _request_for(call: StepContext, names: _NamesByStep, *, left: timedelta, patience: timedelta) -> Request:
+    """A new request for locks of one shard, on behalf of the saga of ``call``."""
+    return Request(
+        id=str(workflow.uuid4()),
+        owner=f"{call.saga_id}:{call.execution}",
+        workflow_id=workflow.info().workflow_id,
+        user=digest([call.principal.tenant, call.principal.user]),
+        steps=names,
+        at=workflow.now(),
+        until=workflow.now() + left,
+        patience=patience,
+    )
+
+
+def _check_granted(answer: Answer, call: StepContext, within: timedelta) -> None:
+    """Raise ``ToolBusy`` unless the last answer to a request grants it."""
+    if answer.state == "granted":
+        return
+    # Only the log names the holder. A model reads the error, and the holder may be another user's saga.
+    workflow.logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(answer.behind))
+    if answer.state == "waiting":
+        raise ToolBusy.timed_out(answer.lock, within)
+    raise ToolBusy.deadlocked(answer.lock)
+
+
+async def _send_request(shard: str, request: Request, step_no: int, *, is_only: bool) -> Answer:
+    """Ask a table for locks. If it can't be reached, the request counts as waiting, and so is sent again later."""
     try:
         return await workflow.execute_local_activity(
             REQUEST_LOCKS,
@@ -193,10 +258,11 @@ async def _ask(shard: str, request: Request, step_no: int, *, is_only: bool) -> 
 
 
 async def _release(shard: str, release: Release) -> None:
+    """Signal a release to its table's workflow. If that is closed, an activity starts it with the signal."""
     try:
         await workflow.get_external_workflow_handle(shard).signal(RELEASE_LOCKS, release)
     except FailureError:
-        # That workflow is closed. If it can't be started either, a waiter releases them once this saga has ended.
+        # If the workflow can't be started either, a waiter releases the locks once this saga has ended.
         with suppress(FailureError):
             await workflow.execute_local_activity(
                 RELEASE_LOCKS,
@@ -212,7 +278,8 @@ async def _release(shard: str, release: Release) -> None:
 async def find_earlier(tool: AnyTool, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
     """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
     earlier = await _find_earlier(tool, args, tenant)
-    return _among(steps, earlier.name) or earlier
+    # This saga's own steps are more recent than any record of them.
+    return _among_own_steps(steps, earlier.name) or earlier
 
 
 async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
@@ -221,53 +288,71 @@ async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
     Raises:
         ToolRefused: The earlier call is undecided, in doubt, or was undone just now.
     """
-    earlier = _among(steps, step.action, before=step.no)
+    earlier = _among_own_steps(steps, step.action, before=step.no)
     if earlier is None:
-        # The policy has not judged a call that was admitted as a repeat, so that one must not be made.
+        # ``repeated`` is set already if the action was done when the call was admitted. The policy has then not judged
+        # the call, so it must never be made, and claims nothing.
         step.claims = not step.repeated
         claim = StepKey(step.call.saga_id, step.call.execution, step.no) if step.claims else None
         earlier = await _find_earlier(step.tool, step.args, step.call.principal.tenant, claim)
+
     same = f"a call with the same {', '.join(step.tool.once_per)}"
     if earlier.state == "done":
-        step.outcome, step.result, step.repeated = Outcome.DONE, earlier.result, True
+        step.outcome = Outcome.DONE
+        step.result = earlier.result
+        step.repeated = True
     elif earlier.state == "undecided":
         raise ToolBusy(f"busy: the outcome of {same} is not known yet; try again later")
     elif earlier.state == "in_doubt":
         raise ToolRefused(f"not run, because {same} may have had its effect")
     elif step.repeated:
+        # The action is free again, but this call was admitted only as a repeat.
         raise ToolRefused(f"not run: {same} was undone just now; call it again")
 
 
-def _among(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
-    """Look up an action in the saga's own steps. A later step counts as undecided: ``undo_to`` may undo it alone."""
+def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
+    """The state of an action that one of the saga's own steps has claimed; None if no such step may have an effect.
+
+    ``before`` is the number of the step that asks. It can't reuse the result of a later step, because ``undo_to`` may
+    undo that step alone.
+    """
     for step in steps:
-        if step.action == name and step.claims and not step.leaves_no_effect:
-            done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE
-            if done and (before is None or step.no < before):
-                return Earlier(name=name, state="done", result=step.result)
-            return Earlier(name=name, state="undecided")
+        if step.action != name or not step.claims or step.leaves_no_effect:
+            continue
+        is_done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE
+        is_earlier = before is None or step.no < before
+        if is_done and is_earlier:
+            return Earlier(name=name, state="done", result=step.result)
+        return Earlier(name=name, state="undecided")
     return None
 
 
-async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepKey | None = None) -> Earlier:
+def _digest_of_action(tool: AnyTool, args: JsonObject) -> str:
+    """The digest of the arguments that identify a ``once_per`` action. Raises ``ToolRefused`` for a list or object."""
     values: list[str | None] = []
     for name in sorted(tool.once_per):
-        if isinstance(value := args.get(name), list | dict):
+        value = args.get(name)
+        if isinstance(value, list | dict):
             raise ToolRefused(f"{name} identifies the action, so it must be a single value")
         values.append(None if value is None else lock_text(value))
+    return digest(json.dumps(values))
+
+
+async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepKey | None = None) -> Earlier:
+    """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
     find = partial(
         workflow.execute_activity,
         FIND_ACTION,
-        Action(tool=tool.first_name, tenant=tenant, values=digest(json.dumps(values)), claim=claim),
+        Action(tool=tool.first_name, tenant=tenant, values=_digest_of_action(tool, args), claim=claim),
         result_type=Earlier,
         summary=f"was {tool.name} done before?",
         start_to_close_timeout=timedelta(minutes=1),
-        retry_policy=_RETRIES,
+        retry_policy=_FIND_RETRIES,
     )
     try:
         return await despite_late_heartbeats(find)
     except ActivityError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error
-        # Its text may name another user's saga.
+        # The error's own text is left out, because it may name another user's saga.
         raise ToolRefused("not run, because the record of earlier calls is not available") from error

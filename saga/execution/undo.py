@@ -1,4 +1,14 @@
-"""One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals."""
+"""One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals.
+
+An undo changes its step's ``compensation``::
+
+    NONE --> PENDING --> DONE      the undo has removed the effect
+                     --> NOOP      the undo has found nothing to remove
+                     --> FAILED    the undo was refused, or unavailable for too long: a person decides
+
+An undo stays ``PENDING`` while it can be retried, while its provider has not finished, or while it waits for the undo
+of a later step. A check for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,7 +21,8 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe, call_undo
 from countermand.saga.execution.ledger import Ledger, count_undo
-from countermand.saga.execution.step import Healing, Step
+from countermand.saga.execution.step import Step
+from countermand.saga.execution.timers import BackgroundRetries
 from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolBusy
@@ -21,41 +32,49 @@ from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
+_POLL_ATTEMPT = 2
+"""The attempt number of each poll of a pending undo. A poll repeats the undo, so it never counts as the first."""
+
 
 async def undo_step(
-    ledger: Ledger, step: Step, *, healing: bool = False, actor: str = "executor", overwrites: bool = False
+    ledger: Ledger, step: Step, *, in_background: bool = False, actor: str = "executor", overwrites: bool = False
 ) -> None:
     """Run a step's undo and record the outcome. An undo that fails stays pending if it can still be retried.
 
     Args:
         ledger: The ledger of the step's saga.
         step: The step to undo.
-        healing: Whether this is a background retry, for which no caller waits. ``Healing`` schedules such retries.
+        in_background: Whether no caller waits. This then waits until the next attempt is due, and makes only that.
         actor: Who requested the undo, for the audit log.
-        overwrites: Whether an operator has decided that it overwrites the step's conflict.
+        overwrites: Whether an operator has decided that the undo overwrites the step's conflict.
     """
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
-    heal_for, attempt = ledger.options.heal_for, await _next_attempt(ledger, step, healing=healing)
-    if step.wait is not None and (delivery := step.wait.delivery) is not None:
-        _complete(step, delivery.completion)
-        _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
+    attempt = await _next_attempt(ledger, step, in_background=in_background)
+
+    if step.wait is not None and step.wait.delivery is not None:
+        # A webhook or an operator has reported how the pending undo has ended, so no activity is needed.
+        completion = step.wait.delivery.completion
+        _record_completion(step, completion)
+        _finish_attempt(ledger, step, f"operator:{completion.by}")
         return
+
+    # If another step has found its calling process gone, this undo need not wait for that process again.
     step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
-    step.evidence = "returned"
     overwrite = step.conflict.fingerprint if overwrites and step.conflict else None
+    # What an earlier attempt has found no longer counts.
+    step.evidence = "returned"
     step.conflict = None
+
+    heal_for = ledger.options.heal_for
     try:
-        await _lock_again(ledger, step, heal_for if healing else timedelta())
+        await _lock_again(ledger, step, within=heal_for if in_background else timedelta())
         await _find_result(step)
         undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite)
     except ToolBusy as busy:
-        # After it has given way in a deadlock, there is time left for another attempt.
-        is_over = (step.healing is None or step.healing.is_over) if healing else not heal_for
-        step.compensation = Compensation.FAILED if is_over else Compensation.PENDING
-        step.undo_error = str(busy)
+        _record_busy(step, busy, in_background=in_background, may_retry=bool(heal_for))
     except ActivityError as error:
-        _record_failure(step, error, may_heal=bool(heal_for or step.wait))
+        _record_failure(step, error, may_retry=bool(heal_for or step.wait))
     else:
         _record_answer(step, undone)
     _finish_attempt(ledger, step, actor)
@@ -64,26 +83,31 @@ async def undo_step(
 def _is_spent(step: Step, ledger: Ledger) -> bool:
     """Return True if the step reserves part of a daily limit, and a later purchase may remain despite the rollback.
 
-    The history does not say which purchases a reservation covers, so every reservation before that purchase is kept.
+    Such a reservation has to stay counted. The history does not say which purchases a reservation covers, so every
+    reservation before that purchase is kept.
     """
-    return step.tool.name == RESERVE_LIMIT and any(
-        other.no > step.no and other.tool.price and other.may_be_in_effect
-        for other in ledger.steps
-        if ledger.failure is not None or other.compensation is not Compensation.NONE
-    )
+    if step.tool.name != RESERVE_LIMIT:
+        return False
+    for other in ledger.steps:
+        is_later_purchase = other.no > step.no and other.tool.price is not None
+        should_be_gone = ledger.failure is not None or other.compensation is not Compensation.NONE
+        if is_later_purchase and should_be_gone and other.may_be_in_effect:
+            return True
+    return False
 
 
-async def _next_attempt(ledger: Ledger, step: Step, *, healing: bool) -> int | None:
-    """Wait until the undo is due; returns the number of its single attempt, or None if Temporal retries it."""
+async def _next_attempt(ledger: Ledger, step: Step, *, in_background: bool) -> int | None:
+    """Wait until the undo is due. Returns the number of its single attempt, or None if Temporal is to retry it."""
     if (wait := step.wait) is not None:
-        if healing:
+        # Otherwise ``await_undo`` has waited already, or an operator has asked for an attempt now.
+        if in_background:
             await wait.until_due()
         wait.listening = False
-        return 2
-    if not healing:
+        return _POLL_ATTEMPT
+    if not in_background:
         return None
-    step.healing = step.healing or Healing(ledger.options.heal_for)
-    return await step.healing.next_attempt()
+    step.retries = step.retries or BackgroundRetries(ledger.options.heal_for)
+    return await step.retries.next_attempt()
 
 
 async def await_undo(ledger: Ledger, step: Step) -> None:
@@ -103,146 +127,226 @@ async def _find_result(step: Step) -> None:
 
     This has to precede the undo, because the probe can't find the result once the call is undone.
     """
-    unfinished = step.call.reference and step.outcome is Outcome.UNKNOWN and not (step.wait or step.check)
-    if unfinished and step.tool.probe and not step.tool.undoes_without_result(step.call):
-        await call_probe(step)
-        step.wait = None
-        if step.result is not None:
-            step.outcome = Outcome.DONE
+    was_left_pending = step.call.reference is not None and step.outcome is Outcome.UNKNOWN
+    is_undo_polled_or_checked = step.wait is not None or step.check is not None
+    if not was_left_pending or is_undo_polled_or_checked:
+        return
+    if step.tool.probe is None or step.tool.undoes_without_result(step.call):
+        return
+
+    await call_probe(step)
+    # If the call is still pending, ``call_probe`` has begun a wait. That must not pass for a pending undo.
+    step.wait = None
+    if step.result is not None:
+        step.outcome = Outcome.DONE
 
 
 def _record_answer(step: Step, undone: UndoOutput) -> None:
+    """Record that an undo has returned: it is finished, or pending at its provider."""
     if undone.pending is not None:
         step.wait_for(undone.pending, undo=True)
-        step.compensation, step.healing = Compensation.PENDING, None
-    else:
-        effective = undone.effective or (step.check is not None and step.check.was_undone)
-        step.compensation, step.wait = Compensation.DONE if effective else Compensation.NOOP, None
-        step.evidence = undone.evidence
+        step.compensation = Compensation.PENDING
+        # The provider answers again, so the polls of the wait take the place of retries.
+        step.retries = None
+        return
+
+    # A check that finds nothing must not hide that an earlier undo has removed an effect.
+    was_undone_before = step.check is not None and step.check.was_undone
+    step.compensation = Compensation.DONE if undone.effective or was_undone_before else Compensation.NOOP
+    step.evidence = undone.evidence
+    step.wait = None
 
 
-def _complete(step: Step, completion: Completion) -> None:
-    step.compensation, step.wait = Compensation.DONE, None
+def _record_completion(step: Step, completion: Completion) -> None:
+    """Record the end of a pending undo that a webhook or an operator has reported."""
+    step.wait = None
     if completion.failure:
-        step.compensation, step.undo_error, step.failed_undo = Compensation.FAILED, completion.failure, workflow.now()
+        step.compensation = Compensation.FAILED
+        step.undo_error = completion.failure
+        # This gives a retry a new key: for the old key, the provider would only repeat its answer.
+        step.failed_undo = workflow.now()
+    else:
+        step.compensation = Compensation.DONE
+
+
+def _record_busy(step: Step, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
+    """Record that an undo did not get its locks. It stays pending if a later attempt will follow."""
+    if in_background:
+        # That wait may have used up all the time. But an undo that gives way in a deadlock does so early.
+        may_retry = step.retries is not None and not step.retries.is_over
+    step.compensation = Compensation.PENDING if may_retry else Compensation.FAILED
+    step.undo_error = str(busy)
+
+
+def _record_failure(step: Step, error: ActivityError, *, may_retry: bool) -> None:
+    """Record that an undo's activity has failed. The undo stays pending if a later attempt could succeed."""
+    reason = error.cause or error
+    if isinstance(reason, ActivityTimeout):
+        # If the time ran out between retries, the timeout's cause is the tool's last error, which says more.
+        reason = reason.cause or reason
+    tool_error = reason if isinstance(reason, ApplicationError) else None
+
+    if step.retries is not None:
+        may_retry = not step.retries.is_over
+        step.retries.retry_after = tool_error.next_retry_delay if tool_error else None
+    is_final = step.in_doubt or (tool_error is not None and tool_error.non_retryable)
+    step.compensation = Compensation.PENDING if may_retry and not is_final else Compensation.FAILED
+
+    if tool_error is not None and tool_error.type == CONFLICT:
+        step.conflict = Conflict.model_validate(tool_error.details[0])
+        step.undo_error = truncated(tool_error.message)
+    else:
+        step.undo_error = truncated(str(reason))
 
 
 def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
+    """Act on the recorded outcome of an attempt at an undo: release its locks, begin its watch, and audit it."""
     if (wait := step.wait) is not None:
         if step.compensation is Compensation.PENDING:
             if not wait.overdue:
+                # The provider is still working on the undo, and another poll follows.
                 return
             step.compensation = Compensation.FAILED
             step.undo_error = f"{wait.pending.reference} was still pending at {as_time(wait.pending.deadline)}"
-        # A late completion still settles it.
+        # The undo is left to a person, but the provider may still report that it has finished.
         wait.listening = True
+
     if step.leaves_no_effect:
         ledger.locks.release([step])
     if step.compensation is not Compensation.PENDING:
-        step.healing = None
+        step.retries = None
     if step.awaits_check and step.check is None:
         step.watched_since = workflow.now()
+
     if _found_nothing_new(step):
         return
     count_undo(step)
-    if step.healing is None:
+    # Of the retries in the background, only the last gets an audit entry.
+    if step.retries is None:
         ledger.journal.record_undo(step, actor)
 
 
 def _found_nothing_new(step: Step) -> bool:
     """Whether a check has left a step as it was, and another follows. Such checks would only fill the audit log."""
-    return step.check is not None and step.awaits_check and step.was_undone == step.check.was_undone
+    if step.check is None or not step.awaits_check:
+        return False
+    return step.was_undone == step.check.was_undone
 
 
-def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None:
-    reason = error.cause or error
-    if isinstance(reason, ActivityTimeout):
-        reason = reason.cause or reason
-    if step.healing is not None:
-        may_heal = not step.healing.is_over
-        step.healing.retry_after = reason.next_retry_delay if isinstance(reason, ApplicationError) else None
-    refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
-    step.compensation = Compensation.PENDING if may_heal and not refused else Compensation.FAILED
-    step.undo_error = truncated(str(reason))
-    if isinstance(reason, ApplicationError) and reason.type == CONFLICT:
-        step.conflict = Conflict.model_validate(reason.details[0])
-        step.undo_error = truncated(reason.message)
-
-
-async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
+async def _lock_again(ledger: Ledger, step: Step, *, within: timedelta) -> None:
     """Acquire the locks of this step and of the other pending undos of its execution.
 
-    A recovery already holds these locks. A revocation may have to wait for them, for up to ``within``.
+    A rollback or a recovery already holds these locks. A committed saga has released them, so its revocation may have
+    to wait for them, for up to ``within``.
     """
-    if step.call.locks:
-        pending = [step, *(other for other in ledger.steps if other.compensation is Compensation.PENDING)]
-        await ledger.locks.acquire((other for other in pending if other.call.execution == step.call.execution), within)
+    if not step.call.locks:
+        return
+    pending = [other for other in ledger.steps if other.compensation is Compensation.PENDING]
+    same_execution = [other for other in pending if other.call.execution == step.call.execution]
+    await ledger.locks.acquire([step, *same_execution], within)
 
 
-async def check_again(ledger: Ledger, step: Step, *, healing: bool = False) -> None:
-    """Wait until a step's next check is due, then repeat its undo. The last one follows the end of its window."""
-    step.begin_check(is_last=await step.until_next_check())
-    await undo_step(ledger, step, healing=healing)
+async def check_again(ledger: Ledger, step: Step, *, in_background: bool = False) -> None:
+    """Wait until a step's next check is due, then repeat its undo. The last check follows the end of its window."""
+    is_last = await step.until_next_check()
+    step.begin_check(is_last=is_last)
+    await undo_step(ledger, step, in_background=in_background)
 
 
 async def check_inline(ledger: Ledger, step: Step) -> None:
-    """Run all checks of a step in a saga that continues. If that would take too long, the step stays unsettled."""
+    """Run all checks of a step in a saga that continues. If that would take too long, the step stays unchecked."""
     while step.awaits_check and step.can_be_checked_inline:
         await check_again(ledger, step)
 
 
 async def probe_pivot(ledger: Ledger, step: Step) -> None:
-    """Probe an irreversible call whose outcome is unknown, and record the answer. All undos wait for that answer."""
-    is_final = not step.is_watched or await step.until_next_check()
-    if is_final:
-        step.healing = step.healing or Healing(ledger.options.heal_for)
-        await step.healing.next_attempt()
+    """Probe an irreversible call whose outcome is unknown, once. All undos wait for a definite answer.
+
+    While the call's request may still arrive, only "landed" is definite. After that window "not landed" is too, and a
+    probe that is unavailable is retried like an undo.
+    """
+    is_window_over = True
+    if step.is_watched:
+        is_window_over = await step.until_next_check()
+    if is_window_over:
+        step.retries = step.retries or BackgroundRetries(ledger.options.heal_for)
+        await step.retries.next_attempt()
+
     probed = await call_probe(step)
+    # If the call is pending, ``call_probe`` has begun a wait, which nothing here would poll.
     step.wait = None
-    if is_final or probed.answer is ProbeAnswer.LANDED:
+    if is_window_over or probed.answer is ProbeAnswer.LANDED:
         _record_probe(ledger, step, probed)
 
 
 def _record_probe(ledger: Ledger, step: Step, probed: ProbeOutput) -> None:
-    may_retry = step.healing is not None and not step.healing.is_over
+    """Record what a probe says of an irreversible call. The compensation ``FAILED`` leaves the saga to a person."""
     if probed.answer is ProbeAnswer.NOT_LANDED:
-        step.outcome, step.compensation = Outcome.REFUSED, Compensation.NONE
+        # There was no pivot, so the undos of the other steps can run.
+        step.outcome = Outcome.REFUSED
+        step.compensation = Compensation.NONE
         ledger.locks.release([step])
     elif probed.answer is ProbeAnswer.LANDED:
-        # It can't commit any more: its caller was answered that it failed.
-        step.outcome, step.compensation = Outcome.DONE, Compensation.FAILED
-    elif not (may_retry and (step.probe_unavailable or probed.too_early)):
+        # The saga can't commit any more, because its caller has the answer that it failed.
+        step.outcome = Outcome.DONE
         step.compensation = Compensation.FAILED
+    else:
+        has_time_left = step.retries is not None and not step.retries.is_over
+        can_tell_later = step.probe_unavailable or probed.too_early
+        if not has_time_left or not can_tell_later:
+            step.compensation = Compensation.FAILED
+
     if step.outcome is not Outcome.UNKNOWN:
         ledger.journal.record_outcome(step)
 
 
 def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
-    """Map each step whose undo is blocked to the step that has to be settled first.
+    """Map each step whose undo is blocked to the step that blocks it.
 
-    Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. Independent undos,
-    checks and steps in doubt neither wait nor block others. But while an irreversible step is unsettled, the saga
-    may be past its pivot, so all undos wait for that step. See ``_late_update_of`` for the other exception.
+    Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. So if steps 1, 2
+    and 3 are to be undone, the result is ``{1: 3, 2: 3}``. ``_in_strict_order`` says which steps this applies to, and
+    ``_late_update_of`` adds one more reason to wait.
     """
-    unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
-    unfinished = [step for step in unfinished if not step.is_conceded]
-    pivots = [step for step in unfinished if step.irreversible]
-    ordered = [
+    unfinished = [
         step
-        for step in unfinished
-        if not step.irreversible
-        and (pivots or not (step.tool.execution.independent_undo or step.check or step.in_doubt))
-    ] + pivots
-    last = {step.call.execution: step for step in ordered}
-    waiting = {
-        step: last[step.call.execution]
-        for step in ordered
-        if step is not last[step.call.execution] and step.compensation is Compensation.PENDING
-    }
+        for step in steps
+        if step.compensation in {Compensation.PENDING, Compensation.FAILED} and not step.is_conceded
+    ]
+    ordered = _in_strict_order(unfinished)
+    # A workflow for residuals may hold the steps of several sagas that had the same id. Each has its own order.
+    last_of_execution = {step.call.execution: step for step in ordered}
+
+    waiting: dict[Step, Step] = {}
+    for step in ordered:
+        last = last_of_execution[step.call.execution]
+        if step is not last and step.compensation is Compensation.PENDING:
+            waiting[step] = last
+
     for step in unfinished:
-        if step.compensation is Compensation.PENDING and (update := _late_update_of(step, steps)):
-            waiting.setdefault(step, update)
+        if step.compensation is Compensation.PENDING and step not in waiting:
+            late_update = _late_update_of(step, steps)
+            if late_update is not None:
+                waiting[step] = late_update
     return waiting
+
+
+def _in_strict_order(unfinished: Sequence[Step]) -> list[Step]:
+    """The unfinished steps that have to take turns, each listed before the steps that it waits for."""
+    pivots = [step for step in unfinished if step.irreversible]
+    reversible = [step for step in unfinished if not step.irreversible]
+    if pivots:
+        # While an irreversible call may have landed, the saga may be past its pivot, where no undo may run.
+        return reversible + pivots
+    return [step for step in reversible if not _is_unordered(step)]
+
+
+def _is_unordered(step: Step) -> bool:
+    """Whether a step's undo neither waits for other undos nor blocks them.
+
+    A tool can declare that. A check only repeats an undo that has had its turn, and a step in doubt may wait for a
+    person for days.
+    """
+    return step.tool.execution.independent_undo or step.check is not None or step.in_doubt
 
 
 def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
@@ -253,11 +357,13 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
     """
     if step.snapshot is None or step.check is not None:
         return None
-    for later in steps:
-        # A creation has no lock that names its object.
-        may_share_object = not step.tool.reads_first or bool({*step.call.locks} & {*later.call.locks})
-        if later.no > step.no and later.tool.reads_first and later.is_watched and may_share_object:
-            return later
+    # Only an update reads its object first. A creation has no lock that names its object, so any update may concern it.
+    is_creation = not step.tool.reads_first
+    for other in steps:
+        is_later_update = other.no > step.no and other.tool.reads_first
+        shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
+        if is_later_update and other.is_watched and (is_creation or shares_a_lock):
+            return other
     return None
 
 
@@ -270,11 +376,19 @@ def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
 def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
     """Return the state of a saga that is undoing ``steps``.
 
-    In a revoked saga, irreversible steps are expected to remain: they lead to ``PARTLY_COMPENSATED`` and need nobody.
-    So does a conflict that an operator has conceded.
+    Two kinds of effects are expected to remain: the irreversible steps of a revoked saga, and a conflict that an
+    operator has conceded. They lead to ``PARTLY_COMPENSATED``, which needs no person.
     """
-    left = [step for step in steps if step.is_residual]
-    unwanted = [step for step in left if not (step.is_conceded or (revoked and step.irreversible))]
-    if unwanted:
-        return SagaState.NEEDS_ATTENTION if any(step.needs_person for step in unwanted) else SagaState.COMPENSATING
-    return SagaState.PARTLY_COMPENSATED if left else SagaState.COMPENSATED
+
+    def is_expected(step: Step) -> bool:
+        return step.is_conceded or (revoked and step.irreversible)
+
+    residuals = [step for step in steps if step.is_residual]
+    if not residuals:
+        return SagaState.COMPENSATED
+    unwanted = [step for step in residuals if not is_expected(step)]
+    if not unwanted:
+        return SagaState.PARTLY_COMPENSATED
+    if any(step.needs_person for step in unwanted):
+        return SagaState.NEEDS_ATTENTION
+    return SagaState.COMPENSATING

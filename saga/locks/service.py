@@ -1,21 +1,27 @@
-"""The locks: their table, the workflows that keep it, and the activities by which sagas reach those.
+"""The workflows that keep the lock tables, and the activities by which sagas reach them.
+
+A lock must outlive any worker, so its table (``table.py``) is the state of a workflow. Eight such workflows, the
+*shards*, share the lock names. Only the end of a step or of its saga releases a lock, and never a timer::
+
+    saga A    activity "request_locks"  -->  update: granted
+    saga B    activity "request_locks"  -->  update: waiting
+    saga A    signal "release_locks"    -->  the workflow signals B that its request is granted
 
 Sagas on any task queue share the locks, and none of these queues is sure to have a worker. So the workflows have their
 own queue, which a process begins to serve when it first needs a lock.
 """
 
 import asyncio
-from collections import defaultdict
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
-from datetime import datetime, timedelta
+from datetime import timedelta
 from functools import partial
-from typing import Any, Literal
+from typing import Any, NamedTuple
 from zlib import crc32
 
-from pydantic import BaseModel
 from temporalio import activity, workflow
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import (
     Client,
     WithStartWorkflowOperation,
@@ -33,9 +39,9 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 from countermand.saga.history.requests import if_found, update_shared
 from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
+from countermand.saga.locks.table import Answer, LockTable, Release, Request
 from countermand.saga.model.in_workflow import recorded_answer
 from countermand.saga.model.locks import Wait, loses_deadlock
-from countermand.saga.model.types import Frozen
 
 LOCKS = "countermand/locks"
 """The task queue of the workflows."""
@@ -55,157 +61,12 @@ _MAX_EVENTS = 300
 REQUEST_LOCKS = "countermand.request_locks"
 
 _TASK_TIMEOUT = timedelta(seconds=5)
+
 _NOT_LAST = {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}
+"""A run that is listed with one of these statuses was not the last before a termination: a later run is missing."""
+
 _LISTED_AT_ATTEMPT = 9
 """After 5 seconds, a run that is not listed is no longer explained by the lag of Temporal's visibility."""
-
-
-# A lock table: who holds what, and who is next. It knows nothing of Temporal.
-
-
-class Request(Frozen):
-    """Asks one table for the locks of some steps, all or none. Repeating it keeps its place in the queue.
-
-    Attributes:
-        id: Unique to one wait.
-        owner: The saga's execution. Its steps share its locks.
-        workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
-        steps: The names of the locks, by step key.
-        at: When it was made.
-        until: When it stops waiting, unless one of its locks gets another holder before.
-        patience: How long it waits for one holder.
-        user: A digest of the saga's tenant and user.
-        since: When it arrived, in Unix seconds.
-        granted: When it got its locks.
-    """
-
-    id: str
-    owner: str
-    workflow_id: str
-    steps: dict[str, tuple[str, ...]]
-    at: datetime
-    until: datetime
-    patience: timedelta = timedelta()
-    user: str = ""
-    since: float = 0
-    granted: datetime | None = None
-
-    @property
-    def names(self) -> list[str]:
-        """The names of all locks that it asks for."""
-        return sorted({name for names in self.steps.values() for name in names})
-
-
-class Release(Frozen):
-    """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
-
-    Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
-    """
-
-    keys: tuple[str, ...]
-    at: datetime
-    table: str = ""
-
-
-class Answer(Frozen):
-    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``.
-
-    Attributes:
-        place: Its place among the sagas that wait for that lock, from 1.
-        left: How long it may still wait; None if the table has not answered.
-    """
-
-    request: str
-    state: Literal["granted", "waiting", "deadlocked"]
-    table: str = ""
-    lock: str = ""
-    behind: str = ""
-    same_user: bool = False
-    place: int = 1
-    left: timedelta | None = None
-    wait: Wait | None = None
-    holds: tuple[Request, ...] = ()
-
-
-class LockTable(BaseModel):
-    """Granted and waiting requests by id, in order of arrival. ``id`` stays the same until the table is lost."""
-
-    id: str
-    holds: dict[str, Request] = {}
-    waiting: dict[str, Request] = {}
-
-    def add(self, request: Request, now: float) -> None:
-        """Queue a request, unless it is known."""
-        if request.id not in self.holds and request.id not in self.waiting:
-            # Without ties, the newest request of a deadlock is never one that another has queued behind.
-            since = max([now, *(other.since + 1e-6 for other in self.waiting.values())])
-            self.waiting[request.id] = request.model_copy(update={"since": since})
-
-    def release(self, release: Release) -> None:
-        """Drop the requests that a release names, and remove the steps that it names from other requests."""
-        keys = set(release.keys)
-        for requests in (self.holds, self.waiting):
-            for request in [request for request in requests.values() if request.at <= release.at]:
-                if request.id in keys or request.steps.keys() <= keys:
-                    del requests[request.id]
-                elif not keys.isdisjoint(request.steps):
-                    steps = {key: names for key, names in request.steps.items() if key not in keys}
-                    requests[request.id] = request.model_copy(update={"steps": steps})
-
-    def advance(self) -> dict[str, Answer]:
-        """Grant what is free. Returns the state of every request that was waiting."""
-        queues = defaultdict[str, list[Request]](list)
-        ahead: dict[tuple[str, str], list[Request]] = {}
-        places: dict[tuple[str, str], int] = {}
-        # A saga has one place in a lock's queue. It waits for the first one there, and for the one before it.
-        for request in (*self.holds.values(), *self.waiting.values()):
-            for name in request.names:
-                if (name, request.owner) not in ahead:
-                    ahead[name, request.owner] = queues[name][:1] + queues[name][-1:]
-                    places[name, request.owner] = len(queues[name])
-                    queues[name].append(request)
-        answers: dict[str, Answer] = {}
-        for request in [*self.waiting.values()]:
-            blockers = [(name, other) for name in request.names for other in ahead[name, request.owner]]
-            place = max(places[name, request.owner] for name in request.names)
-            answers[request.id] = self._decide(request, blockers, place)
-        return answers
-
-    def extend_waits(self, now: datetime) -> None:
-        """Let each request wait for its ``patience`` from when one of its locks has last got another holder.
-
-        Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
-        """
-        first_holds: dict[str, Request] = {}
-        for hold in self.holds.values():
-            if hold.granted is None:
-                self.holds[hold.id] = hold.model_copy(update={"granted": now})
-            for name in hold.names:
-                first_holds.setdefault(name, self.holds[hold.id])
-        for request in self.waiting.values():
-            holds = [first_holds[name] for name in request.names if name in first_holds]
-            grants = [hold.granted for hold in holds if hold.granted and hold.owner != request.owner]
-            if grants and (until := max(grants) + request.patience) > request.until:
-                self.waiting[request.id] = request.model_copy(update={"until": until})
-
-    def _decide(self, request: Request, blockers: list[tuple[str, Request]], place: int) -> Answer:
-        if not blockers:
-            self.holds[request.id] = self.waiting.pop(request.id)
-            return Answer(request=request.id, state="granted", table=self.id)
-        lock, first = min(blockers, key=lambda blocker: blocker[1].id not in self.holds)
-        return Answer(
-            request=request.id,
-            state="waiting",
-            lock=lock,
-            behind=first.workflow_id,
-            place=place,
-            same_user=first.user == request.user,
-            wait=Wait(request.since, request.owner, tuple(sorted({other.owner for _, other in blockers}))),
-            holds=tuple({other.id: other for _, other in blockers if other.id in self.holds}.values()),
-        )
-
-
-# ``LocksWorkflow`` keeps a lock table. Only the end of a step or of its saga releases a lock, and never a timer.
 
 
 def shard_of(name: str) -> str:
@@ -224,28 +85,29 @@ class LocksWorkflow:
     @workflow.init
     def __init__(self, table: LockTable | None) -> None:
         self._table = table
+        # The releases that have arrived while this run had no table.
         self._releases: list[Release] = []
         self._waits: list[Wait] = []
+        # The tasks that signal a grant, and the ids of the requests whose sagas have no other way to know of theirs.
+        self._signalling: set[asyncio.Task[None]] = set()
         self._unconfirmed: set[str] = set()
-        self._answering: set[asyncio.Task[None]] = set()
 
     @workflow.run
     async def run(self, table: LockTable | None) -> None:
         """Keep the lock table, and continue as a new run whenever the history has grown long."""
         if table := self._valid_table():
+            # The previous run may have left requests that can be granted now.
             self._advance(table)
+
         # A cancel only starts a new history.
         with suppress(asyncio.CancelledError):
-            length = workflow.info().get_current_history_length
-            await workflow.wait_condition(lambda: not self._table or length() > _MAX_EVENTS)
-        await workflow.wait_condition(lambda: not self._table or not self._answering)
-        kept: LockTable = self._valid_table() or await workflow.execute_local_activity(
-            LAST_TABLE,
-            result_type=LockTable,
-            start_to_close_timeout=timedelta(seconds=10),
-            retry_policy=RetryPolicy(timedelta(milliseconds=20), maximum_interval=timedelta(seconds=10)),
-            local_retry_threshold=timedelta(seconds=1),
-        )
+            history_length = workflow.info().get_current_history_length
+            await workflow.wait_condition(lambda: not self._table or history_length() > _MAX_EVENTS)
+        await workflow.wait_condition(lambda: not self._table or not self._signalling)
+
+        kept = self._valid_table()
+        if kept is None:
+            kept = await _recover_table()
         for release in self._releases:
             _apply(release, kept)
         workflow.continue_as_new(kept)
@@ -253,17 +115,24 @@ class LocksWorkflow:
     @workflow.update(name="countermand.request_locks")
     def request(self, request: Request) -> Answer | None:
         """Answer at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
-        if not (table := self._valid_table()):
+        table = self._valid_table()
+        if table is None:
             return None
+        # If a signal is on its way to this saga, the saga learns of its grant from this answer too.
         self._unconfirmed.discard(request.id)
         table.add(request, workflow.time())
-        held = Answer(request=request.id, state="granted", table=table.id)
-        answer = self._advance(table, asking=request.id).get(request.id, held)
-        return _with_time_left(answer, table.waiting.get(request.id) or table.holds[request.id])
+
+        answer = self._advance(table, asking=request.id).get(request.id)
+        if answer is None:
+            # The request was not waiting, so it is a repeat of one that holds its locks.
+            answer = Answer(request=request.id, state="granted", table=table.id)
+        # The table's version of the request has its extended deadline.
+        stored = table.waiting.get(request.id) or table.holds[request.id]
+        return _with_time_left(answer, stored)
 
     @workflow.signal(name=RELEASE_LOCKS)
     def release(self, release: Release) -> None:
-        """Release locks, and withdraw requests."""
+        """Release locks, and withdraw requests. Without a table, the release is kept until one has been recovered."""
         if table := self._valid_table():
             _apply(release, table)
             self._advance(table)
@@ -281,55 +150,96 @@ class LocksWorkflow:
         return self._waits
 
     def _valid_table(self) -> LockTable | None:
-        """The table, unless a reset has set it back. That can have happened before any workflow task."""
+        """The table, unless a reset has set it back: an old table would grant locks that other sagas hold by now.
+
+        A reset can have happened before any workflow task, so each task records its own answer.
+        """
         info = workflow.info()
         question = f"reset before event {info.get_current_history_length()}"
-        if self._table and recorded_answer(question, answer=info.run_id != info.original_execution_run_id):
-            self._table, self._waits = None, []
+        was_reset = info.run_id != info.original_execution_run_id
+        if self._table and recorded_answer(question, answer=was_reset):
+            self._table = None
+            self._waits = []
         return self._table
 
     def _advance(self, table: LockTable, asking: str = "") -> dict[str, Answer]:
-        table.waiting = {key: one for key, one in table.waiting.items() if one.until > workflow.now() or key == asking}
+        """Drop the requests that have expired, grant what is free, and signal each grant to its saga.
+
+        Args:
+            table: The valid table.
+            asking: The id of the request whose update is being handled. That request gets its answer from the update,
+                so it needs no signal, and it is not dropped even if its time is over.
+
+        Returns:
+            The state of every request that was waiting, by its id.
+        """
+        table.waiting = {
+            request_id: request
+            for request_id, request in table.waiting.items()
+            if request.until > workflow.now() or request_id == asking
+        }
         answers = table.advance()
         table.extend_waits(workflow.now())
         self._waits = [answer.wait for answer in answers.values() if answer.wait]
-        for key, answer in answers.items():
-            if answer.state == "granted" and key != asking:
-                self._unconfirmed.add(key)
-                task = asyncio.create_task(self._answer(table.holds[key], answer))
-                self._answering.add(task)
-                task.add_done_callback(self._answering.remove)
+
+        for request_id, answer in answers.items():
+            if answer.state == "granted" and request_id != asking:
+                self._unconfirmed.add(request_id)
+                task = asyncio.create_task(self._signal_grant(table.holds[request_id], answer))
+                self._signalling.add(task)
+                task.add_done_callback(self._signalling.remove)
         return answers
 
-    async def _answer(self, request: Request, answer: Answer) -> None:
+    async def _signal_grant(self, request: Request, answer: Answer) -> None:
+        """Signal a grant to the workflow that waits. If that workflow is gone, the next waiter gets the locks."""
         answer = _with_time_left(answer, request)
         try:
             await workflow.get_external_workflow_handle(request.workflow_id).signal(ANSWER, answer)
         except FailureError:
-            # The waiter is gone. If it has asked again meanwhile, it may have made its call, which a recovery undoes.
-            # After a reset, it may have had this signal from the earlier run.
+            # A waiter that knew of the grant may have made its call, so its recovery needs the locks. It can know in
+            # two ways: it has asked again meanwhile, or it has had this signal from the run before a reset.
             if request.id in self._unconfirmed and self._valid_table():
                 self.release(Release(keys=(request.id,), at=request.at))
         finally:
             self._unconfirmed.discard(request.id)
 
 
+async def _recover_table() -> LockTable:
+    """Fetch the table of this workflow's last run that had one. Retried without a limit: no lock works without it."""
+    return await workflow.execute_local_activity(
+        LAST_TABLE,
+        result_type=LockTable,
+        start_to_close_timeout=timedelta(seconds=10),
+        retry_policy=RetryPolicy(timedelta(milliseconds=20), maximum_interval=timedelta(seconds=10)),
+        local_retry_threshold=timedelta(seconds=1),
+    )
+
+
 def _with_time_left(answer: Answer, request: Request) -> Answer:
+    """Add to an answer how long its request may still wait, by this workflow's clock."""
     return answer.model_copy(update={"left": max(request.until - workflow.now(), timedelta())})
 
 
 def _apply(release: Release, table: LockTable) -> None:
-    if release.table not in {"", table.id}:
+    """Apply a release. If another table has granted its locks, that table was lost, which shows only now."""
+    if release.table and release.table != table.id:
         workflow.logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
     table.release(release)
 
 
+class _LockWorker(NamedTuple):
+    """A worker for the lock workflows of one namespace, and the task that runs it."""
+
+    worker: Worker
+    running: asyncio.Task[None]
+
+
 class LockService:
-    """A process's access to the locks."""
+    """A process's access to the locks: the activities that reach the lock workflows, and workers that serve those."""
 
     def __init__(self) -> None:
         self._users = 0
-        self._workers: dict[tuple[ServiceClient, str], tuple[Worker, asyncio.Task[None]]] = {}
+        self._workers: dict[tuple[ServiceClient, str], _LockWorker] = {}
 
     @asynccontextmanager
     async def in_use(self) -> AsyncGenerator[None]:
@@ -339,17 +249,28 @@ class LockService:
             yield
         finally:
             self._users -= 1
+            # Another saga worker may start during a shutdown, and then needs the remaining lock workers.
             while not self._users and self._workers:
-                _, (worker, running) = self._workers.popitem()
-                await asyncio.gather(worker.shutdown(), running)
+                _, stopped = self._workers.popitem()
+                await asyncio.gather(stopped.worker.shutdown(), stopped.running)
 
     @activity.defn(name=REQUEST_LOCKS)
     async def request(self, shard: str, request: Request, is_only: bool) -> Answer:
-        """Request locks, first releasing any blocking ones whose sagas have ended.
+        """Request locks, and find out whether the request has to give way in a deadlock.
 
-        ``is_only``: this is the saga's only request, so nobody waits for it, and deadlock detection is skipped.
+        ``is_only``: this is the saga's only request, so no saga waits for it, and it can't be part of a deadlock.
         """
-        client = self._served(activity.client())
+        client = self._ensure_worker(activity.client())
+        answer = await self._request_past_ended_sagas(client, shard, request)
+
+        state = answer.state
+        if answer.wait is not None and not is_only and loses_deadlock(answer.wait, await _waits(client)):
+            state = "deadlocked"
+        # The saga has no use for the details of other sagas, which would stay in its history.
+        return answer.model_copy(update={"state": state, "wait": None, "holds": ()})
+
+    async def _request_past_ended_sagas(self, client: Client, shard: str, request: Request) -> Answer:
+        """Send a request. If a saga that blocks it has ended without a release, release its locks and ask again."""
         start = partial(
             WithStartWorkflowOperation,
             LocksWorkflow.run,
@@ -362,19 +283,19 @@ class LockService:
         while True:
             answer: Answer | None = await update_shared(client, start, LocksWorkflow.request, request)
             if answer is None:
+                # The workflow is recovering its table, and Temporal retries this activity.
                 raise ApplicationError(f"{shard} is starting", category=Category.BENIGN)
             abandoned = [hold for hold in answer.holds if not await holds_locks(activity.client(), hold.workflow_id)]
             if not abandoned:
-                break
+                return answer
             for hold in abandoned:
                 await self.release(shard, Release(keys=(hold.id,), at=hold.at))
-        loses = answer.wait and not is_only and loses_deadlock(answer.wait, await _waits(client))
-        return answer.model_copy(update={"state": "deadlocked" if loses else answer.state, "wait": None, "holds": ()})
 
     @activity.defn(name=RELEASE_LOCKS)
     async def release(self, shard: str, release: Release) -> None:
         """Send a release, and start its workflow if that is closed."""
-        await self._served(activity.client()).start_workflow(
+        client = self._ensure_worker(activity.client())
+        await client.start_workflow(
             LocksWorkflow.run,
             None,
             id=shard,
@@ -385,13 +306,17 @@ class LockService:
         )
 
     async def renew(self, client: Client, run: WorkflowHandle[Any, Any]) -> None:
-        """Have a run of a lock workflow continue as a new one with the same table, and wait for that."""
-        self._served(client)
+        """Have a run of a lock workflow continue as a new one with the same table, and wait for that.
+
+        The new run stores its table with the present payload key, so a rotation of keys can retire the old one.
+        """
+        self._ensure_worker(client)
+        # A lock workflow answers a cancel by continuing as new.
         await if_found(run.cancel())
         with suppress(WorkflowContinuedAsNewError, WorkflowFailureError):
             await run.result(follow_runs=False)
 
-    def _served(self, client: Client) -> Client:
+    def _ensure_worker(self, client: Client) -> Client:
         """Start this process's lock worker for the client's namespace if needed, and return its plugin-free client."""
         namespace = (client.service_client, client.namespace)
         if namespace not in self._workers:
@@ -404,67 +329,95 @@ class LockService:
                 workflow_runner=UnsandboxedWorkflowRunner(),
                 sticky_queue_schedule_to_start_timeout=timedelta(seconds=1),
             )
-            # It outlives the activity that starts it.
-            self._workers[namespace] = worker, asyncio.create_task(worker.run(), context=Context())
-        return self._workers[namespace][0].client
+            # The worker outlives the activity that starts it, so it must not inherit that activity's context.
+            running = asyncio.create_task(worker.run(), context=Context())
+            self._workers[namespace] = _LockWorker(worker, running)
+        return self._workers[namespace].worker.client
 
 
 async def _waits(client: Client) -> list[Wait]:
-    """Who waits for whom, in all workflows that exist and answer in time. A waiter looks again when it asks again."""
-    handles = map(client.get_workflow_handle, SHARDS)
-    queries = (handle.query(LocksWorkflow.waits, rpc_timeout=timedelta(seconds=1)) for handle in handles)
-    answers = await asyncio.gather(*queries, return_exceptions=True)
-    return [wait for waits in answers if isinstance(waits, list) for wait in waits]
+    """Who waits for whom, in all shards.
+
+    A shard that does not exist, or does not answer in time, is left out. A deadlock that is missed for that reason is
+    found when its waiter asks again.
+    """
+    queries = [
+        client.get_workflow_handle(shard).query(LocksWorkflow.waits, rpc_timeout=timedelta(seconds=1))
+        for shard in SHARDS
+    ]
+    waits: list[Wait] = []
+    for answer in await asyncio.gather(*queries, return_exceptions=True):
+        if isinstance(answer, list):
+            waits += answer
+    return waits
 
 
 @activity.defn(name=LAST_TABLE)
 async def _last_table() -> LockTable:
-    """The table of this workflow's last run that had one; a new table if there was none."""
-    client, releases = activity.client(), list[Release]()
+    """The table of this workflow's last run that had one; a new table if there was none.
+
+    A run may have been closed before it handled a release. A release is harmless to repeat, so all those that were sent
+    to that run, or to a later one, are applied again.
+    """
+    client = activity.client()
+    releases: list[Release] = []
     async for run in _earlier_runs(client, activity.info()):
         events = (await run.fetch_history()).events
-        for signal in (event.workflow_execution_signaled_event_attributes for event in events):
-            # A run may have been closed before it handled them.
+        for event in events:
+            signal = event.workflow_execution_signaled_event_attributes
             if signal.signal_name == RELEASE_LOCKS:
                 releases.append(await decode(client.data_converter, signal.input, Release))
-        start = events[0].workflow_execution_started_event_attributes
-        # A reset has created it, so its table is out of date.
-        if start.original_execution_run_id != run.run_id:
-            continue
-        # Temporal refuses to query a run that was closed before its first task.
-        if any(event.HasField("workflow_task_completed_event_attributes") for event in events):
-            table = await run.query(LocksWorkflow.table)
-        else:
-            (given,) = await client.data_converter.decode(start.input.payloads)
-            table = LockTable.model_validate(given) if given else None
-        if table:
+
+        table = await _table_of(client, run, events)
+        if table is not None:
             for release in releases:
                 table.release(release)
             return table
     return LockTable(id=str(activity.info().workflow_run_id))
 
 
+async def _table_of(
+    client: Client, run: WorkflowHandle[LocksWorkflow, None], events: Sequence[HistoryEvent]
+) -> LockTable | None:
+    """The table with which a closed run has ended; None if it had no valid one."""
+    start = events[0].workflow_execution_started_event_attributes
+    if start.original_execution_run_id != run.run_id:
+        # A reset has created this run, so its table is out of date.
+        return None
+    if any(event.HasField("workflow_task_completed_event_attributes") for event in events):
+        return await run.query(LocksWorkflow.table)
+    # Temporal refuses to query a run that was closed before its first task. Such a run's table is still its input.
+    (given,) = await client.data_converter.decode(start.input.payloads)
+    return LockTable.model_validate(given) if given else None
+
+
 async def _earlier_runs(client: Client, info: activity.Info) -> AsyncGenerator[WorkflowHandle[LocksWorkflow, None]]:
-    """The closed runs, the last one first. Raises where the list has a gap, so that the activity is retried.
+    """The closed runs of the calling workflow, the last one first.
+
+    Temporal's list of runs lags. If the last run were missing from it, an older table would pass for the current one.
+    So this raises where the list has a gap, and the activity is retried.
 
     Every run with a table descends from one that has waited here until it was listed. So before any gap, there is a
     run that is still listed as running, or that has continued as new.
     """
-    is_listed = False
+    is_complete = False
     try:
-        # Running ones come first.
+        # Running workflows are listed first, so the list has to begin with the calling run.
         async for run in client.list_workflows(f"WorkflowId = '{info.workflow_id}'", page_size=10):
-            is_listed = run.run_id == info.workflow_run_id or (is_listed and run.status not in _NOT_LAST)
-            if not is_listed:
+            if run.run_id == info.workflow_run_id:
+                is_complete = True
+                continue
+            if run.status in _NOT_LAST:
+                is_complete = False
+            if not is_complete:
                 break
-            if run.run_id != info.workflow_run_id:
-                yield client.get_workflow_handle(run.id, run_id=run.run_id)
+            yield client.get_workflow_handle(run.id, run_id=run.run_id)
     except RPCError as error:
         # Temporal's time-skipping test server can't list.
         if error.status is RPCStatusCode.UNIMPLEMENTED:
             return
         raise
-    if not is_listed:
+    if not is_complete:
         raise ApplicationError(
             f"{info.workflow_id} grants no locks, because its last run is not listed. If that was deleted, let the "
             "open sagas end, and then delete all runs with this id",

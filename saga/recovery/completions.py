@@ -25,7 +25,7 @@ from temporalio.exceptions import ActivityError, ApplicationError, ApplicationEr
 from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
-from countermand.saga.execution.activities import heartbeats, result_payload
+from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.attempts import LateResult
 from countermand.saga.execution.ledger import (
     INVALID,
@@ -35,6 +35,7 @@ from countermand.saga.execution.ledger import (
     check_signature,
 )
 from countermand.saga.execution.residuals import ResidualsInput
+from countermand.saga.execution.results import result_payload
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.runs import all_steps, inherited_options
 from countermand.saga.history.steps import RecordedStep

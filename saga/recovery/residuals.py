@@ -92,7 +92,7 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         undone = {step.no for step in report.saga.steps if step.undo_no}
         decided_before = {past.decision.step_no for past in report.decisions}
         if decision.step_no in undone | decided_before:
-            return report.settlement(decision)
+            return report.answer_to_late(decision)
     raise NoSuchResidual(f"saga {saga_id!r} has no residuals to decide")
 
 

@@ -14,7 +14,7 @@ from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
 from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, decode, delivery_in, recorded_steps, scheduled_event_id
-from countermand.saga.locks.service import Answer
+from countermand.saga.locks.table import Answer
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,

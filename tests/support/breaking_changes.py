@@ -32,7 +32,7 @@ BREAKS = {
     "swapped compensations": Break(
         history="cancelled",
         change=Change(
-            file="saga/execution/executor.py",
+            file="saga/execution/rollback.py",
             old="in reversed(later) if",
             new="in later if",
         ),

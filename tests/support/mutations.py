@@ -142,7 +142,7 @@ EXECUTOR = {
     ),
     "with the undos in forward order": Mutation(
         f"{_EXECUTION}/test_outcomes.py::test_steps_are_undone_in_reverse",
-        (Change("saga/execution/executor.py", "in reversed(later) if", "in later if"),),
+        (Change("saga/execution/rollback.py", "in reversed(later) if", "in later if"),),
     ),
 }
 
@@ -197,7 +197,7 @@ ALL = {
     ),
     "simulation that undoes past a failing undo": _simulated(
         Change(
-            "saga/execution/executor.py", "if not step.leaves_no_effect:\n            unsettled.append(step)", "pass"
+            "saga/execution/rollback.py", "if not step.leaves_no_effect:\n            unfinished.append(step)", "pass"
         )
     ),
     "simulation that undoes without evidence": _simulated(
@@ -209,7 +209,7 @@ ALL = {
         "compensated, but still in effect",
     ),
     "simulation that trusts a probe which lags": Mutation(
-        _RETURNED, (Change("saga/execution/evidence.py", "if may_be_hidden and not (", "if False and not ("),)
+        _RETURNED, (Change("saga/execution/evidence.py", "if may_be_hidden and not has_hit_effect:", "if False:"),)
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

@@ -3,7 +3,8 @@
 from temporalio.client import Client
 
 from countermand.saga.history.requests import if_found
-from countermand.saga.locks.service import SHARDS, LocksWorkflow, Release, Request, shard_of
+from countermand.saga.locks.service import SHARDS, LocksWorkflow, shard_of
+from countermand.saga.locks.table import Release, Request
 
 
 async def locks_in_use(client: Client) -> set[str]:

@@ -23,7 +23,8 @@ from countermand import (
 )
 from countermand.operations import Choice, Decision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga.locks.service import LocksWorkflow, Release, shard_of
+from countermand.saga.locks.service import LocksWorkflow, shard_of
+from countermand.saga.locks.table import Release
 from countermand.saga.model.reports import LockWait
 from countermand.saga.model.types import Effect, Principal
 from countermand.saga.planned import PlannedSaga

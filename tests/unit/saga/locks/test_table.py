@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from countermand import Frozen, StepContext, irreversible
-from countermand.saga.locks.service import LockTable, Release, Request
+from countermand.saga.locks.table import LockTable, Release, Request
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.locks import lock_names, loses_deadlock
 from countermand.saga.model.types import JsonObject

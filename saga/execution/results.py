@@ -1,0 +1,127 @@
+"""Converts what a tool returns or raises into payloads for the history, and reads such payloads back.
+
+A call has had its effect by the time that its result turns out to be too large, or not to be JSON. That must not look
+like an error to retry. The activity answers with a failure and the placeholder ``UNRECORDED`` instead, so that the saga
+knows of the effect and undoes it.
+"""
+
+from pydantic import BaseModel
+from temporalio import activity
+
+from countermand.saga.model.activity_inputs import CallFailure
+from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused
+from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.reports import CauseKind
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, json_bytes, over_limit
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, Outcome, Snapshot
+from countermand.saga.model.values import (
+    UNRECORDED,
+    check_result,
+    load,
+    load_recorded,
+    violation,
+    well_formed,
+    well_formed_texts,
+)
+from countermand.saga.model.wording import as_one_line, for_developer
+
+
+class Unrecordable(ValueError):
+    """A result can't be stored in a payload, or could not be read back. A retry would change nothing."""
+
+
+def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
+    """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
+    try:
+        if type(result) is not tool.result:
+            # When the payload is read back, a subclass's further fields would look like fields that the tool has lost.
+            result = load(tool.result, result.model_dump(mode="json", by_alias=False))
+        fields = result.model_dump(mode="json", by_alias=False)
+        payload = JSON_OBJECT.validate_python(well_formed_texts(fields))
+        check_result(result, payload)
+    except ValueError as error:
+        raise Unrecordable(f"its result can't be kept: {as_one_line(error)}") from error
+
+    size = json_bytes(payload)
+    why = over_limit("result", size, tool.execution.max_bytes)
+    if why is None and activity.client().data_converter.external_storage is None:
+        why = over_limit("result", size, LARGEST_MAX_BYTES, "without an external storage")
+    if why is not None:
+        raise Unrecordable(why)
+    return payload
+
+
+def recordable_snapshot(snapshot: Snapshot) -> Snapshot:
+    """Return a snapshot, or raise ``ToolRefused`` unless a payload can hold it exactly, as an undo needs it."""
+    fields = snapshot.model_dump()
+    why = over_limit("object", json_bytes(fields), MAX_BYTES, "choose fewer with fields=") or violation(fields)
+    if why:
+        raise ToolRefused(for_developer("its object can't be recorded", why))
+    return snapshot
+
+
+def failure_of(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> CallFailure:
+    """Convert the error of a call that has ended into a ``CallFailure``. Its outcome ``unknown`` makes the undo run."""
+    message = masked_refusal(well_formed(str(error)))
+    if isinstance(error, PresumedRefusal):
+        # The call probably had no effect. An undo by key is harmless if that is true, so it runs as a precaution.
+        can_undo_safely = tool.undo is not None and tool.undoes_by_key
+        outcome = Outcome.UNKNOWN if can_undo_safely else Outcome.REFUSED
+        return CallFailure(message=message, outcome=outcome, busy=error.busy, retry_after=error.retry_after)
+
+    if isinstance(error, Unrecordable):
+        kind = CauseKind.LIMIT
+    elif isinstance(error, AtLeastPartlyDone):
+        kind = CauseKind.UNKNOWN
+    else:
+        kind = CauseKind.REFUSED
+    outcome = Outcome.REFUSED if tool.effect is Effect.READ else Outcome.UNKNOWN
+    return CallFailure(message=message, outcome=outcome, kind=kind)
+
+
+def result_for_undo(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> JsonObject | None:
+    """What the undo of a failed call gets as the call's result.
+
+    Any result, even ``UNRECORDED``, says that the call has had an effect. The saga then doubts an undo that finds
+    nothing to undo.
+    """
+    if isinstance(error, PresumedRefusal):
+        return None
+    if isinstance(error, Unrecordable):
+        return UNRECORDED
+    if not isinstance(error.result, BaseModel):
+        # An undo that has no key needs a real result. Given None, it first asks the probe for one.
+        return UNRECORDED if tool.undoes_by_key else None
+    try:
+        return result_payload(tool, error.result)
+    except Unrecordable:
+        return UNRECORDED
+
+
+def recorded_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
+    """A step's result; None if it was not recorded, or can't be read and the undo finds the effect by its key.
+
+    A result may be unreadable because pydantic writes NaN and Infinity as null, or because another version of the tool
+    has returned other fields.
+
+    Raises:
+        ToolRefused: The result can't be read, and the undo needs it.
+    """
+    if result == UNRECORDED:
+        return None
+    try:
+        return load_recorded(tool.result, result)
+    except ValueError as error:
+        if not tool.undoes_by_key:
+            raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
+        activity.logger.warning("undone without its result, which can't be read: %s", as_one_line(error))
+        return None
+
+
+def recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
+    """A step's arguments. Raises ``ToolRefused`` if they no longer fit the tool, since no retry could change that."""
+    try:
+        return load_recorded(tool.args, args)
+    except ValueError as error:
+        raise ToolRefused(f"the call's arguments can't be read: {as_one_line(error)}") from error

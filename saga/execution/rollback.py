@@ -1,0 +1,260 @@
+"""The ways to undo a saga's steps: all of them, only the unfinished ones, or back to a savepoint.
+
+A rollback first stops the running steps. It then undoes the steps in strict reverse order of their start, and its
+caller waits only for the undos that can run now. Say the undo of step 2 meets an outage::
+
+    step 3    is undone
+    step 2    stays pending
+    step 1    stays pending too, because its undo must not run before that of step 2
+
+The saga is then ``compensating``, and ``hold_residuals`` hands both steps to a workflow that retries them.
+
+A saga whose *pivot*, its first irreversible step, may have had its effect is not undone at all.
+"""
+
+from contextlib import suppress
+
+from temporalio import workflow
+from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
+
+from countermand.saga.execution.journal import slim
+from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
+from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.step import Step
+from countermand.saga.execution.step_runner import ask_probe
+from countermand.saga.execution.undo import await_undo, check_inline, rollback_state, undo_step, waiting_undos
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
+from countermand.saga.model.ids import RESIDUALS
+from countermand.saga.model.reports import CauseKind, Compensation, SagaState
+from countermand.saga.model.types import Effect, Outcome
+
+_FORBID_COMMIT = {CauseKind.BUG, CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
+"""A saga that has stopped for one of these causes never counts as committed, even if all its steps are done."""
+
+
+async def roll_back(ledger: Ledger) -> None:
+    """Undo a saga. Past its pivot, where nothing may be undone, end it as committed or as needing attention."""
+    orphans = await _find_outcomes(ledger)
+    await _undo_unless_pivoted(ledger, orphans)
+
+
+async def keep_finished(ledger: Ledger) -> None:
+    """End a saga whose finished calls stay in effect. Any other call is undone, or becomes a residual.
+
+    Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
+    ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
+    """
+    orphans = await _find_outcomes(ledger)
+    finished = [step for step in ledger.steps if step.is_finished]
+    # A reservation against a daily limit is only bookkeeping, and not worth keeping by itself.
+    has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)
+    if ledger.failure is None or not has_effects:
+        await _undo_unless_pivoted(ledger, orphans)
+        return
+
+    ledger.failure = ledger.failure.model_copy(update={"kept": True})
+    for step in finished:
+        step.stays = True
+    for step in ledger.steps:
+        if step.is_residual and step.irreversible and _awaits_probe(step, ledger):
+            # For an irreversible step, this means that ``probe_pivot`` has yet to find its outcome.
+            step.compensation = Compensation.PENDING
+
+    await undo_steps_after(ledger, 0)
+    state = rollback_state(ledger.steps, revoked=False)
+    ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
+
+
+async def _find_outcomes(ledger: Ledger) -> list[Step]:
+    """Stop the running steps, and probe the irreversible steps, whose outcomes decide whether anything is undone.
+
+    Returns:
+        The orphans: steps of the runs before a reset that this run has not repeated. They are added to the ledger.
+    """
+    await _stop(ledger.steps)
+
+    orphans: list[Step] = []
+    if first_reached_after_reset("rollback"):
+        orphans = await orphaned_steps(ledger)
+    ledger.journal.record_recovered_steps(orphans)
+    ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
+
+    for step in ledger.steps:
+        if not step.irreversible or step.outcome is not Outcome.UNKNOWN:
+            continue
+        # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
+        if step.partly_done or step.watched_since:
+            continue
+        await ask_probe(step)
+        # If the probe says that the call is pending, the rollback does not wait for it.
+        step.wait = None
+    return orphans
+
+
+async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:
+    """Undo all steps if the saga is before its pivot. Otherwise undo nothing, and only choose the saga's state."""
+    if not ledger.pivoted:
+        await undo_all_steps(ledger)
+        return
+
+    in_effect = [step for step in ledger.steps if step.may_be_in_effect]
+    pivots = [step for step in in_effect if step.irreversible]
+    if all(_awaits_probe(pivot, ledger) for pivot in pivots):
+        # No irreversible call is known to have landed. ``probe_pivot`` finds out whether these undos may run.
+        for step in in_effect:
+            step.compensation = Compensation.PENDING
+        ledger.enter(SagaState.COMPENSATING)
+        return
+
+    for pivot in pivots:
+        if pivot.watched_since:
+            # Nothing is undone either way. But the watch continues, so no person has to find out whether it landed.
+            pivot.compensation = Compensation.PENDING
+    is_committed = not orphans and _is_complete(ledger)
+    ledger.enter(SagaState.COMMITTED if is_committed else SagaState.NEEDS_ATTENTION)
+
+
+def _awaits_probe(step: Step, ledger: Ledger) -> bool:
+    """Whether a later probe can still tell a call's outcome. Never true of a pending call."""
+    was_pending = step.call.reference is not None
+    if step.outcome is not Outcome.UNKNOWN or was_pending:
+        return False
+    is_watched = step.watched_since is not None
+    is_probe_retried = step.probe_unavailable and bool(ledger.options.heal_for)
+    return is_watched or is_probe_retried
+
+
+def _is_complete(ledger: Ledger) -> bool:
+    """Whether a saga that was stopped after its pivot counts as committed all the same.
+
+    Only a fixed plan can, for example if it is cancelled just after its last email. For an agent, it is unknown which
+    calls would have followed.
+    """
+    if ledger.planned_irreversible is None:
+        return False
+    done = [step for step in ledger.steps if step.outcome is Outcome.DONE]
+    irreversible_done = [step for step in done if step.tool.effect is Effect.IRREVERSIBLE]
+    if len(irreversible_done) < ledger.planned_irreversible:
+        return False
+
+    if any(step.outcome is Outcome.UNKNOWN and not step.leaves_no_effect for step in ledger.steps):
+        return False
+
+    cause = ledger.failure
+    if cause is None:
+        return True
+    if cause.kind in _FORBID_COMMIT:
+        return False
+    # The step that has failed the saga may have been found done since.
+    return all(step.outcome is Outcome.DONE for step in ledger.steps if step.no == cause.step_no)
+
+
+async def undo_all_steps(ledger: Ledger) -> None:
+    """Undo every step that can be undone, whether or not the saga is past its pivot."""
+    ledger.enter(SagaState.COMPENSATING)
+    await undo_steps_after(ledger, 0)
+    # Past the pivot, only a revocation gets here.
+    state = rollback_state(ledger.steps, revoked=ledger.pivoted)
+    if state is not ledger.state:
+        ledger.enter(state)
+
+
+async def go_back(ledger: Ledger, step_no: int) -> None:
+    """Undo the steps after a savepoint, up to the first failure, and run their checks for late effects.
+
+    The checks can't be left for later. The saga may make the same calls again, and a check could then mistake the
+    effect of a new call for a late effect of the old one.
+    """
+    await undo_steps_after(ledger, step_no, stop_at_failure=True)
+    later = ledger.steps[step_no:]
+    for step in reversed(later):
+        if any(other.may_be_in_effect for other in later):
+            # An undo or a check has failed, so the saga will be rolled back, which runs the remaining checks.
+            return
+        await check_inline(ledger, step)
+
+
+async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: bool = False) -> None:
+    """Stop and undo the steps after ``step_no``, the last one first. Undos behind a failing undo stay pending.
+
+    Args:
+        ledger: The saga's ledger.
+        step_no: The last step to keep; 0 keeps none.
+        stop_at_failure: For a saga that is to continue: wait for an undo that is pending at its provider, and stop at
+            the first undo that fails.
+    """
+    later = ledger.steps[step_no:]
+    await _stop(later)
+    for step in later:
+        step.queued = False
+
+    to_undo = [step for step in reversed(later) if _needs_undo(step)]
+    for step in to_undo:
+        step.compensation = Compensation.PENDING
+
+    unfinished: list[Step] = []
+    for step in to_undo:
+        is_blocked = step in waiting_undos([step, *unfinished])
+        if is_blocked:
+            unfinished.append(step)
+            continue
+        await undo_step(ledger, step)
+        if stop_at_failure:
+            await await_undo(ledger, step)
+            if step.may_be_in_effect:
+                return
+        if not step.leaves_no_effect:
+            unfinished.append(step)
+
+
+def _needs_undo(step: Step) -> bool:
+    return step.may_be_in_effect and not step.irreversible and not step.stays
+
+
+async def _stop(steps: list[Step]) -> None:
+    """Cancel these steps and wait for them, so that no call is still running when its undo begins.
+
+    An irreversible call in flight is left to finish, because its outcome decides whether the saga is past its pivot.
+    """
+    running = {step: step.task for step in steps if step.task is not None and not step.task.done()}
+    for step, task in running.items():
+        step.stopped = True
+        if not step.irreversible or step.locking:
+            task.cancel()
+    for task in running.values():
+        await workflow.wait([task])
+
+    # A step that has no outcome by now has never begun to run.
+    for step in steps:
+        if step.outcome is None:
+            step.cancel_before_call()
+
+
+async def hold_residuals(ledger: Ledger) -> None:
+    """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
+    steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
+    keeps_calls = ledger.failure is not None and ledger.failure.kept
+    residuals = ResidualsInput(
+        saga_id=ledger.saga_id,
+        cause=ledger.failure,
+        steps=steps,
+        final_state=SagaState.KEPT if keeps_calls else SagaState.COMPENSATED,
+        options=ledger.options,
+    )
+
+    workflow_id = f"{RESIDUALS}{ledger.saga_id}"
+    while True:
+        with suppress(WorkflowAlreadyStartedError):
+            await workflow.start_child_workflow(
+                ResidualsWorkflow.run,
+                residuals,
+                id=workflow_id,
+                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+            )
+            return
+        # An earlier run has started that workflow, so it gets the steps as a signal. If it has ended since, the signal
+        # fails, and the next round starts it again.
+        with suppress(FailureError):
+            await workflow.get_external_workflow_handle(workflow_id).signal("countermand.reopen", steps)
+            return

@@ -1,0 +1,218 @@
+"""A lock table: who holds what, and who is next. It knows nothing of Temporal.
+
+Each lock has a queue, in order of arrival, and a request gets its locks only when it is first in all of their queues::
+
+    saga A asks for x          granted
+    saga B asks for x and y    waits for A
+    saga C asks for y          waits for B, although y is free; otherwise B might never get both
+
+The steps of one saga share its locks, so a saga never waits for itself.
+"""
+
+from collections import defaultdict
+from datetime import datetime, timedelta
+from typing import Literal, NamedTuple
+
+from pydantic import BaseModel
+
+from countermand.saga.model.locks import Wait
+from countermand.saga.model.types import Frozen
+
+_TICK = 1e-6
+"""The least time between the arrivals of two requests, in seconds."""
+
+
+class Request(Frozen):
+    """Asks one table for the locks of some steps, all or none. Repeating it keeps its place in the queue.
+
+    Attributes:
+        id: Unique to one wait.
+        owner: The saga's execution. Its steps share its locks.
+        workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
+        steps: The names of the locks, by step key.
+        at: When it was made.
+        until: When it stops waiting, unless one of its locks gets another holder before.
+        patience: How long it waits for one holder.
+        user: A digest of the saga's tenant and user.
+        since: When it arrived, in Unix seconds.
+        granted: When it got its locks.
+    """
+
+    id: str
+    owner: str
+    workflow_id: str
+    steps: dict[str, tuple[str, ...]]
+    at: datetime
+    until: datetime
+    patience: timedelta = timedelta()
+    user: str = ""
+    since: float = 0
+    granted: datetime | None = None
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all locks that it asks for."""
+        return sorted({name for names in self.steps.values() for name in names})
+
+
+class Release(Frozen):
+    """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
+
+    Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
+    """
+
+    keys: tuple[str, ...]
+    at: datetime
+    table: str = ""
+
+
+class Answer(Frozen):
+    """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``.
+
+    Attributes:
+        table: The id of the table that has granted it.
+        same_user: Whether ``behind`` acts for the same user, who may then see its id.
+        place: Its place among the sagas that wait for that lock, from 1.
+        left: How long it may still wait; None if the table has not answered.
+        wait: Which sagas it waits for, to find deadlocks.
+        holds: The granted requests that block it, so that the asker can check that their sagas still exist.
+    """
+
+    request: str
+    state: Literal["granted", "waiting", "deadlocked"]
+    table: str = ""
+    lock: str = ""
+    behind: str = ""
+    same_user: bool = False
+    place: int = 1
+    left: timedelta | None = None
+    wait: Wait | None = None
+    holds: tuple[Request, ...] = ()
+
+
+class _Place(NamedTuple):
+    """A saga's place in the queue of one lock.
+
+    Attributes:
+        no: How many sagas are ahead of it.
+        ahead: The first request of the queue, and the one just before this place; empty for the first place.
+    """
+
+    no: int
+    ahead: list[Request]
+
+
+class _Blocker(NamedTuple):
+    """A request that is ahead of another one in the queue of a lock."""
+
+    lock: str
+    request: Request
+
+
+class LockTable(BaseModel):
+    """Granted and waiting requests by id, in order of arrival. ``id`` stays the same until the table is lost."""
+
+    id: str
+    holds: dict[str, Request] = {}
+    waiting: dict[str, Request] = {}
+
+    def add(self, request: Request, now: float) -> None:
+        """Queue a request, unless it is known."""
+        if request.id in self.holds or request.id in self.waiting:
+            return
+        # No two requests may arrive at the same time. The newest request of a deadlock has to give way, and with a tie
+        # that could be a request which another has queued behind.
+        since = now
+        for other in self.waiting.values():
+            since = max(since, other.since + _TICK)
+        self.waiting[request.id] = request.model_copy(update={"since": since})
+
+    def release(self, release: Release) -> None:
+        """Drop the requests that a release names, and remove the steps that it names from other requests."""
+        keys = set(release.keys)
+        for requests in (self.holds, self.waiting):
+            affected = [request for request in requests.values() if request.at <= release.at]
+            for request in affected:
+                remaining = {step_key: names for step_key, names in request.steps.items() if step_key not in keys}
+                if request.id in keys or not remaining:
+                    del requests[request.id]
+                elif len(remaining) < len(request.steps):
+                    requests[request.id] = request.model_copy(update={"steps": remaining})
+
+    def advance(self) -> dict[str, Answer]:
+        """Grant what is free. Returns the state of every request that was waiting."""
+        places = self._places()
+        answers: dict[str, Answer] = {}
+        for request in list(self.waiting.values()):
+            blockers: list[_Blocker] = []
+            furthest_place = 0
+            for name in request.names:
+                place = places[name, request.owner]
+                blockers += [_Blocker(name, other) for other in place.ahead]
+                furthest_place = max(furthest_place, place.no)
+
+            if blockers:
+                answers[request.id] = self._still_waiting(request, blockers, furthest_place)
+            else:
+                self.holds[request.id] = self.waiting.pop(request.id)
+                answers[request.id] = Answer(request=request.id, state="granted", table=self.id)
+        return answers
+
+    def _places(self) -> dict[tuple[str, str], _Place]:
+        """The place of each saga in each queue, by the lock's name and the saga. All its requests share that place.
+
+        A place names only two of the requests ahead of it. It waits for the others through the one just before it.
+        """
+        queues = defaultdict[str, list[Request]](list)
+        places: dict[tuple[str, str], _Place] = {}
+        for request in (*self.holds.values(), *self.waiting.values()):
+            for name in request.names:
+                if (name, request.owner) in places:
+                    continue
+                queue = queues[name]
+                ahead = [queue[0], queue[-1]] if queue else []
+                places[name, request.owner] = _Place(no=len(queue), ahead=ahead)
+                queue.append(request)
+        return places
+
+    def _still_waiting(self, request: Request, blockers: list[_Blocker], place: int) -> Answer:
+        """The answer to a request that is blocked. It names a saga that holds a lock, or else one that queues."""
+        holders = [blocker for blocker in blockers if blocker.request.id in self.holds]
+        shown = holders[0] if holders else blockers[0]
+        blocking_sagas = sorted({blocker.request.owner for blocker in blockers})
+        # One request may block several locks.
+        holds_by_id = {holder.request.id: holder.request for holder in holders}
+        return Answer(
+            request=request.id,
+            state="waiting",
+            lock=shown.lock,
+            behind=shown.request.workflow_id,
+            place=place,
+            same_user=shown.request.user == request.user,
+            wait=Wait(request.since, request.owner, tuple(blocking_sagas)),
+            holds=tuple(holds_by_id.values()),
+        )
+
+    def extend_waits(self, now: datetime) -> None:
+        """Let each request wait for its ``patience`` from when one of its locks has last got another holder.
+
+        Say six sagas each keep a lock for 12 s. The last waits for a minute, but never 30 s for the same holder.
+        """
+        for hold in self.holds.values():
+            if hold.granted is None:
+                self.holds[hold.id] = hold.model_copy(update={"granted": now})
+
+        # A saga may hold a lock through several requests. It has been the holder since the first of them.
+        first_holds: dict[str, Request] = {}
+        for hold in self.holds.values():
+            for name in hold.names:
+                first_holds.setdefault(name, hold)
+
+        for request in self.waiting.values():
+            holds = [first_holds[name] for name in request.names if name in first_holds]
+            grant_times = [hold.granted for hold in holds if hold.granted and hold.owner != request.owner]
+            if not grant_times:
+                continue
+            until = max(grant_times) + request.patience
+            if until > request.until:
+                self.waiting[request.id] = request.model_copy(update={"until": until})
