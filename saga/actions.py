@@ -9,6 +9,7 @@ before a refund. The copy still points to the refund's step, so a second refund 
 """
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any
 
 from temporalio import activity
@@ -44,35 +45,50 @@ async def find_action(action: Action) -> Earlier:
         raise ApplicationError(
             "once_per needs the audit log's database: pass audit= to CountermandPlugin", non_retryable=True
         )
-    # Each application has its own actions. Not in the workflow: a replay does not know its queue.
-    application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
-    scope = [client.namespace, application, action.tenant, action.tool, action.values]
-    name = f"{ACTION}{action.tool[:64]}:{digest([*scope])[-32:]}"
-    pauses = [*_PAUSES]
+    name = _name_of(action, client.namespace)
+    pauses = list(_PAUSES)
     async with heartbeats():
         while True:
             stored = await records.claimant(client, name)
             earlier = await _state_of(client, records, name, stored, own=action.claim)
             if action.claim is None:
                 return earlier
+
             if earlier.state == "undecided" and pauses:
+                # The asking step holds the action's lock, so the earlier saga has released it, and is about to close.
                 await asyncio.sleep(pauses.pop(0))
-            elif earlier.state != "free":
+                continue
+            if earlier.state != "free":
                 return earlier
-            elif await records.claim(client, name, action.claim, replacing=stored):
+
+            # This fails if the stored claim has changed since it was read. The next round then looks again.
+            has_claimed = await records.claim(client, name, action.claim, replacing=stored)
+            if has_claimed:
                 await _write_copy(client, name, action.claim)
                 return earlier
+
+
+def _name_of(action: Action, namespace: str) -> str:
+    """The name of an action, which is also that of its lock. Each application and each tenant has its own actions."""
+    # The application is known by its task queue. The workflow can't add that, because a replay does not know its queue.
+    application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
+    scope = digest([namespace, application, action.tenant, action.tool, action.values])
+    return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
 
 
 async def _state_of(
     client: Client, records: Records, name: str, stored: StepKey | None, *, own: StepKey | None
 ) -> Earlier:
-    """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise."""
+    """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise.
+
+    ``own`` is the step that asks. An earlier attempt of this activity may have stored its claim, which blocks nothing.
+    """
     earlier = Earlier(name=name, state="free")
     if stored is not None and stored != own:
         earlier = await _left_by(client, records, stored, name)
     if earlier.state != "free":
         return earlier
+
     copied = await _read_copy(client, name)
     if copied is None or copied in {stored, own}:
         return earlier
@@ -93,6 +109,7 @@ async def _read_copy(client: Client, name: str) -> StepKey | None:
 
 
 async def _write_copy(client: Client, name: str, claimant: StepKey) -> None:
+    """Keep a copy of a claim in Temporal, as a workflow's input. It replaces any earlier copy."""
     await client.start_workflow(
         StoredData.run,
         [*claimant],
@@ -104,28 +121,53 @@ async def _write_copy(client: Client, name: str, claimant: StepKey) -> None:
 
 async def _left_by(client: Client, records: Records, key: StepKey, name: str) -> Earlier:
     """Return the state in which the step ``key``, which claimed the action, has left it."""
-    newest = await read_execution(client, key.saga_id)
-    workflows = await workflows_of(client, key.saga_id) if newest in {None, key.execution} else []
-    last = max(workflows, key=lambda workflow: workflow.start_time, default=None)
+    last = await _last_workflow_of(client, key)
     closed = await records.find(client, key.saga_id, key.execution)
-    if closed and (last is None or _is_recorded(last, closed)):
-        step = next((step for step in closed.steps if name in step.call.locks and step.no == key.step_no), None)
-        if step or last is None:
-            return _ended_with(step, name)
     if last is None:
-        return Earlier(name=name, state="undecided")
+        # Only the record can tell. Without one, nothing shows that the call had no effect.
+        if closed is None:
+            return Earlier(name=name, state="undecided")
+        return _ended_with(_claiming_step(closed.steps, key, name), name)
+
+    if closed is not None and _is_recorded(last, closed):
+        step = _claiming_step(closed.steps, key, name)
+        if step is not None:
+            return _ended_with(step, name)
+    return await _left_in_workflows(client, last, key, name)
+
+
+async def _last_workflow_of(client: Client, key: StepKey) -> WorkflowExecutionDescription | None:
+    """The newest workflow of a step's saga; None if it has none left, or its id now belongs to another saga."""
+    newest_execution = await read_execution(client, key.saga_id)
+    if newest_execution is not None and newest_execution != key.execution:
+        return None
+    workflows = await workflows_of(client, key.saga_id)
+    return max(workflows, key=lambda workflow: workflow.start_time, default=None)
+
+
+async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription, key: StepKey, name: str) -> Earlier:
+    """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
     report = await _report_of(client, last.id)
     if report and any(step.key == str(key) and _has_no_effect(step) for step in report.steps):
         return Earlier(name=name, state="free")
-    committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
-    if committed or last.status is not WorkflowExecutionStatus.RUNNING:
-        steps = await all_steps(client, key.saga_id, key.execution)
-        step = next((step for step in steps if name in step.call.locks and step.no == key.step_no), None)
-        # Without a step, its saga was stopped between the claim and the call.
-        if committed or step is None:
-            return _ended_with(step, name)
+
+    is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
+    if not is_committed and last.status is WorkflowExecutionStatus.RUNNING:
+        return Earlier(name=name, state="undecided")
+
+    steps = await all_steps(client, key.saga_id, key.execution)
+    step = _claiming_step(steps, key, name)
+    # Without a step, the saga was stopped between the claim and the call.
+    if is_committed or step is None:
+        return _ended_with(step, name)
+    # The saga has made the call and has not committed, so the call may yet be undone.
     return Earlier(name=name, state="undecided")
+
+
+def _claiming_step(steps: Iterable[RecordedStep], key: StepKey, name: str) -> RecordedStep | None:
+    """The step that a claim names. It must have the action's lock too, since a reset may reuse a step's number."""
+    return next((step for step in steps if step.no == key.step_no and name in step.call.locks), None)
 
 
 def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
@@ -138,6 +180,7 @@ def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> 
 
 
 async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
+    """The saga's report from one of its workflows. A workflow for residuals returns it within a report of its own."""
     if workflow_id.startswith(RESIDUALS):
         held = await read_residuals(client, workflow_id)
         return held.saga if held else None
@@ -145,6 +188,7 @@ async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
 
 
 def _ended_with(step: RecordedStep | None, name: str) -> Earlier:
+    """The state of an action whose saga has ended with this step; ``step`` is None if the call was never made."""
     if step is None or not step.in_effect:
         return Earlier(name=name, state="free")
     if step.compensation is Compensation.PENDING:

@@ -1,4 +1,9 @@
-"""Notifies operators of sagas and approvals that need a person."""
+"""Notifies operators of sagas and approvals that need a person.
+
+A workflow calls ``notify``, which starts another workflow to deliver the message. So neither a crash nor a receiver's
+outage loses it. That workflow's id is made from ``once_per``, and Temporal starts an id only once, so a thousand sagas
+that report one outage send one message.
+"""
 
 import asyncio
 import warnings
@@ -27,9 +32,6 @@ HAS_RECEIVERS = "countermand.has_receivers"
 _SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
 
 
-# A notification. A workflow of its own delivers it, so that neither a crash nor a receiver's outage loses it.
-
-
 class Notification(Frozen):
     """A message to operators. It leaves the system, so it has only ids and tool names: no arguments or results."""
 
@@ -44,6 +46,7 @@ async def notify(notification: Notification, *, once_per: str) -> None:
     log = workflow.logger.info if notification.kind == "approval" else workflow.logger.warning
     log("%s: %s", notification.title, notification.body)
     workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
+    # The answer is recorded, because a replay may run on a worker that has other receivers, or none.
     if recorded_answer(workflow_id, answer=HAS_RECEIVERS in workflow.extern_functions()):
         # Otherwise a cancel of the caller would go to the child instead.
         await asyncio.shield(_start(notification, workflow_id))
@@ -55,6 +58,7 @@ def this_hour() -> str:
 
 
 async def _start(notification: Notification, workflow_id: str) -> None:
+    """Start the workflow that delivers a notification, unless its id shows that the notification is a repeat."""
     with suppress(WorkflowAlreadyStartedError):
         await workflow.start_child_workflow(
             RETRY_ACTIVITY,
@@ -76,11 +80,11 @@ class Notifier(Interceptor):
 
     def __init__(self, urls: Sequence[str], site: str = "") -> None:
         self._site = site.rstrip("/")
-        # It loads over a hundred plugins, which a worker without URLs does not need.
+        # Apprise loads over a hundred plugins, which a worker without URLs does not need.
         with needs_extra("notifications", "sending notifications"):
             from apprise import Apprise  # noqa: PLC0415
 
-        # Its log quotes parts of the URLs, and its plugins import modules that Python has deprecated.
+        # Apprise's log quotes parts of the URLs, and its plugins import modules that Python has deprecated.
         with without_logs_of("apprise"), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             self._receivers = {number: Apprise(url) for number, url in enumerate(urls, start=1)}
         for number, receiver in self._receivers.items():
@@ -92,23 +96,25 @@ class Notifier(Interceptor):
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> None:
+        # This intercepts nothing. It is only the hook by which a worker can offer a function to its workflows.
         input.unsafe_extern_functions[HAS_RECEIVERS] = lambda: True
 
     @activity.defn(name=SEND)
     async def send(self, notification: Notification) -> None:
         """Send a notification to the receivers that no earlier attempt has reached."""
+        # Temporal passes the last heartbeat of an attempt to the next attempt.
         reached: set[int] = set(activity.info().heartbeat_details)
         severity = _SEVERITIES.get(notification.kind, "failure")
-        body = (
-            f"{notification.body}\n{self._site}{notification.page}"
-            if self._site and notification.page
-            else notification.body
-        )
+        body = notification.body
+        if self._site and notification.page:
+            body += f"\n{self._site}{notification.page}"
+
         for number in sorted(self._receivers.keys() - reached):
             send = cast("Callable[[str, str, str], object]", self._receivers[number].notify)
             with without_logs_of("apprise"):
                 if await asyncio.to_thread(send, body, notification.title, severity):
                     reached.add(number)
             activity.heartbeat(*reached)
+
         if missed := self._receivers.keys() - reached:
             raise ApplicationError(f"the receiver of notification URL {min(missed)} is down, or refused the message")

@@ -1,9 +1,13 @@
-"""``PlannedSaga``: runs a fixed plan, without a model, as one saga."""
+"""``PlannedSaga``: runs a fixed plan, without a model, as one saga.
+
+A plan is a list of groups of calls. The calls of one group run in parallel, and their arguments may refer to the
+results of earlier groups. No model could choose another call after a refusal, so any refusal rolls the saga back.
+"""
 
 import asyncio
 import json
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from temporalio import workflow
@@ -26,10 +30,10 @@ from countermand.saga.model.plan import (
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.policy.calls import Caller, Consent
+from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.recovery.sagas import read_report, read_saga, read_state
-from countermand.saga.requests import Request, start_once
+from countermand.saga.requests import Attempt, Request, start_once
 from countermand.saga.transaction import current_guard, transaction
 
 
@@ -71,59 +75,81 @@ async def execute_plan(
     """
 
     async def start(saga_id: str, memo: Mapping[str, str]) -> None:
-        once = WorkflowIDReusePolicy.REJECT_DUPLICATE
         await client.start_workflow(
-            PlannedSaga.run, plan, id=saga_id, task_queue=task_queue, id_reuse_policy=once, memo=memo
+            PlannedSaga.run,
+            plan,
+            id=saga_id,
+            task_queue=task_queue,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            memo=memo,
         )
 
-    async def start_or_find() -> tuple[str, bool]:
+    async def start_or_find() -> Attempt:
         if idempotency_key is None:
             saga_id = f"plan-{uuid.uuid4().hex}"
             await start(saga_id, {})
-            return saga_id, True
-        # Not its policy or its options: a new version of the application may have changed them.
-        content = digest(json.dumps(plan.model_dump(mode="json", include={"steps"}), sort_keys=True))
-        return await start_once(client, Request(idempotency_key, task_queue, plan.principal, content), start)
+            return Attempt(saga_id, is_new=True)
+        # Only the steps identify the request. A new version of the application may have changed the policy or options.
+        steps = json.dumps(plan.model_dump(mode="json", include={"steps"}), sort_keys=True)
+        return await start_once(client, Request(idempotency_key, task_queue, plan.principal, digest(steps)), start)
 
     async with admitted() as is_congested:
-        saga_id, is_new = await start_or_find()
+        attempt = await start_or_find()
         if is_congested:
-            # Temporal takes a start before any worker has, so the start alone would not show how busy those are.
-            await read_report(client, saga_id)
-    result = client.get_workflow_handle_for(PlannedSaga.run, saga_id).result()
-    if is_new:
-        return await result
-    # Only its record may be left; and a saga that was revoked since must not be reported as committed.
-    first = await if_found(result)
-    if first is not None and await read_state(client, saga_id) in {None, first.state}:
-        return first
-    return (await read_saga(client, saga_id)).as_report()
+            # Temporal accepts a start without any worker, so the start alone would not show how busy the workers are.
+            # This query needs a worker, and keeps the caller's place until one has answered.
+            await read_report(client, attempt.saga_id)
+
+    if attempt.is_new:
+        return await client.get_workflow_handle_for(PlannedSaga.run, attempt.saga_id).result()
+    return await _report_for_repeat(client, attempt.saga_id)
+
+
+async def _report_for_repeat(client: Client, saga_id: str) -> SagaReport:
+    """The report for a repeated request: that of the first request, unless the saga's state has changed since."""
+    first = await if_found(client.get_workflow_handle_for(PlannedSaga.run, saga_id).result())
+    if first is not None:
+        state = await read_state(client, saga_id)
+        if state is None or state == first.state:
+            return first
+    # Only the saga's record is left, or the saga was revoked since, and must not be reported as committed.
+    saga = await read_saga(client, saga_id)
+    return saga.as_report()
 
 
 async def run_plan(guard: Guard, plan: Plan) -> None:
-    """Make a plan's calls. Raises as ``Guard.run``."""
-    groups = [[(step, _tool_of(step)) for step in group] for group in plan.groups()]
+    """Make a plan's calls, one group after the other. Raises as ``Guard.run``."""
+    groups = [_with_tools(group) for group in plan.groups()]
     guard.saga.expect_irreversible(plan.irreversible_steps(served_tools()))
     made: list[Step] = []
     try:
         validate_plan(groups)
         for group in groups:
-            results = {no: step.result or {} for no, step in enumerate(made, start=1)}
-            admitted = [
-                guard.admit(
-                    await guard.prepare(tool, filled_args(step, tool, results), Caller()),
-                    consent=Consent.waiver(step.waive_approval),
-                )
-                for step, tool in group
-            ]
-            # No call of a group is made before all may be: one of them might be irreversible.
-            for call in admitted:
-                await guard.clear(call)
-            await asyncio.gather(*map(guard.run, admitted))
-            made += [call.step for call in admitted]
+            made += await _run_group(guard, group, made)
     except InvalidArguments as error:
+        # The guard never sees such a call, and every call needs a verdict in the audit log.
         guard.saga.journal.record_verdict(error.tool.name, digest(error.given), rule="schema", verdict="refused")
         raise
+
+
+async def _run_group(guard: Guard, group: Sequence[tuple[PlannedStep, AnyTool]], earlier: Sequence[Step]) -> list[Step]:
+    """Make the calls of one group in parallel, with the results of the ``earlier`` steps, and return their steps."""
+    results = {no: step.result or {} for no, step in enumerate(earlier, start=1)}
+    admitted: list[Admitted] = []
+    for planned, tool in group:
+        prepared = await guard.prepare(tool, filled_args(planned, tool, results), Caller())
+        admitted.append(guard.admit(prepared, consent=Consent.waiver(planned.waive_approval)))
+
+    # No call of a group is made before all may be: one of them might be irreversible.
+    for call in admitted:
+        await guard.clear(call)
+    await asyncio.gather(*map(guard.run, admitted))
+    return [call.step for call in admitted]
+
+
+def _with_tools(group: Sequence[PlannedStep]) -> list[tuple[PlannedStep, AnyTool]]:
+    """Pair each step with the served tool that it names. A plan with an unknown tool fails before its first call."""
+    return [(step, _tool_of(step)) for step in group]
 
 
 def _tool_of(step: PlannedStep) -> AnyTool:

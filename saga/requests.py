@@ -2,20 +2,23 @@
 
 The ids of a request's sagas are derived from its key, and numbered: Temporal starts a workflow id only once, and after
 a complete rollback the request may be tried again under the next number. When Temporal has deleted a history, the
-saga's record takes its place.
+saga's record takes its place::
+
+    delivery 1    starts request/ab12-1, which is rolled back completely
+    delivery 2    finds that, and starts request/ab12-2, which commits
+    delivery 3    finds both, and gets the result of request/ab12-2
 """
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
 from typing import NamedTuple
 
 from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
+from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed, why_gone
 from countermand.saga.model.errors import IdempotencyError
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.reports import CauseKind, SagaState
@@ -46,12 +49,13 @@ class Request:
     @property
     def name(self) -> str:
         """The prefix of the ids of the request's sagas. It does not reveal the key."""
-        return f"{REQUEST}{digest([self.application, self.principal.tenant, self.principal.user, self.key])[-32:]}-"
+        scoped_key = digest([self.application, self.principal.tenant, self.principal.user, self.key])
+        return f"{REQUEST}{scoped_key[-32:]}-"
 
     def check_repeats(self, content: str) -> None:
         """Raise ``IdempotencyError`` if ``content``, the digest of the first request with this key, differs."""
         # The record of a saga that was terminated is written by its recovery, which does not know the request.
-        if content not in {"", self.content}:
+        if content and content != self.content:
             raise IdempotencyError(self.key)
 
 
@@ -70,7 +74,7 @@ def next_attempt(saga_id: str) -> str:
 
 def check_key(key: object) -> str:
     """Validate an idempotency key and return it. Raises ``ValueError``."""
-    if not (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):
+    if not isinstance(key, str) or not 0 < len(key) <= _LONGEST_KEY:
         raise ValueError(f"idempotency_key is {key!r:.80}: pass a text of 1 to {_LONGEST_KEY} characters")
     return key
 
@@ -78,7 +82,7 @@ def check_key(key: object) -> str:
 async def start_once(
     client: Client, request: Request, start: Callable[[str, Mapping[str, str]], Awaitable[object]]
 ) -> Attempt:
-    """Start the saga of a request, unless it has one that is open, has committed, or has left something in effect.
+    """Start the saga of a request, unless it has a saga that is open, has committed, or has left an effect.
 
     Args:
         client: Connected with ``CountermandPlugin``.
@@ -89,21 +93,40 @@ async def start_once(
     Raises:
         IdempotencyError: The key was used for another request.
     """
-    for saga_id in (f"{request.name}{number}" for number in count(1)):
-        if closed := await read_closed(client, saga_id):
+    saga_id = f"{request.name}1"
+    while True:
+        closed = await read_closed(client, saga_id)
+        if closed is not None:
             request.check_repeats(closed.request)
-            state, revoked = closed.state, closed.cause is not None and closed.cause.kind is CauseKind.REVOKED
-        else:
-            state, revoked = None, False
-            # The audit log outlasts the records, so that a later attempt is found behind one that has expired.
-            if not await why_gone(client, saga_id):
-                with suppress(WorkflowAlreadyStartedError):
-                    await start(saga_id, {REQUEST: request.content})
-                    return Attempt(saga_id, is_new=True)
-        if execution := await describe_workflow(client, saga_id):
-            request.check_repeats(await execution.memo_value(REQUEST, ""))
-            state = await read_state(client, saga_id) or state or SagaState.OPEN
-        # What a person has revoked must not come back with the next delivery.
-        if state not in {None, SagaState.COMPENSATED} or revoked or await revocation(client, saga_id):
+        # The audit log outlasts the records. An id that it knows is not used again, because a later attempt may exist
+        # behind the attempt that has expired.
+        elif not await why_gone(client, saga_id):
+            with suppress(WorkflowAlreadyStartedError):
+                await start(saga_id, {REQUEST: request.content})
+                return Attempt(saga_id, is_new=True)
+
+        if await _still_counts(client, request, saga_id, closed):
             return Attempt(saga_id, is_new=False)
-    raise AssertionError
+        saga_id = next_attempt(saga_id)
+
+
+async def _still_counts(client: Client, request: Request, saga_id: str, closed: ClosedSaga | None) -> bool:
+    """Whether an earlier saga of a request answers this delivery too. Not if it was rolled back, or has expired.
+
+    Raises:
+        IdempotencyError: That saga was started for another request with the same key.
+    """
+    state = closed.state if closed else None
+    workflow = await describe_workflow(client, saga_id)
+    if workflow is not None:
+        request.check_repeats(await workflow.memo_value(REQUEST, ""))
+        # A workflow is more recent than the record.
+        state = await read_state(client, saga_id) or state or SagaState.OPEN
+    if state is not None and state != SagaState.COMPENSATED:
+        return True
+
+    # What a person has revoked must not come back with the next delivery.
+    cause = closed.cause if closed else None
+    if cause is not None and cause.kind is CauseKind.REVOKED:
+        return True
+    return bool(await revocation(client, saga_id))

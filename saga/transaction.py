@@ -1,4 +1,8 @@
-"""``async with transaction() as saga``: steps of hand-written workflow code as one saga."""
+"""``async with transaction() as saga``: steps of hand-written workflow code as one saga.
+
+However the block is left, its saga must end, as committed or as rolled back. ``commit_or_roll_back`` sees to that, for
+these transactions and for those that a client drives: it turns each kind of exception into the cause of a rollback.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -36,7 +40,8 @@ class Saga:
     """
 
     def __init__(self, guard: Guard) -> None:
-        self.id, self.principal = guard.saga.id, guard.saga.principal
+        self.id = guard.saga.id
+        self.principal = guard.saga.principal
         self._guard = guard
 
     async def run(
@@ -143,7 +148,8 @@ def current_guard() -> Guard:
 @asynccontextmanager
 async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     """Commit the guard's saga when the body ends, or roll it back if the body raises. Raises as ``transaction``."""
-    if workflow.get_query_handler(STATUS) is not None:
+    has_had_saga = workflow.get_query_handler(STATUS) is not None
+    if has_had_saga:
         # Temporal would retry the workflow task forever after any other exception.
         raise ApplicationError(
             "a workflow has one saga: start another workflow for the second transaction",
@@ -154,6 +160,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     _current.set(guard)
     workflow.set_query_handler(STATUS, guard.report)
     guard.approvals.register_handlers()
+
     try:
         yield
         await guard.commit()
@@ -163,6 +170,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
             # A task within the workflow was cancelled, by a timeout around the saga for example: it stays cancelled.
             await saga.rollback(Cause(kind=CauseKind.CANCELLED, message="the task of the saga was cancelled"))
             raise
+        # The workflow was cancelled. It continues all the same, so that it can return what was undone.
         if (task := asyncio.current_task()) is not None:
             task.uncancel()
         await _roll_back(saga, cause, error)
@@ -171,19 +179,31 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     except PolicyRefused as error:
         await _roll_back(saga, Cause(kind=CauseKind.POLICY, message=str(error)), error)
     except (ToolRefused, ToolUnavailable) as error:
-        failures = [step.failure for step in saga.steps if step.failure is not None]
-        await _roll_back(saga, failures[-1] if failures else Cause(kind=CauseKind.REFUSED, message=str(error)), error)
+        await _roll_back(saga, _cause_of_failed_call(saga, error), error)
     except (Exception, workflow.ContinueAsNewError) as error:  # noqa: BLE001 - rolled back, logged and raised again
         if (failed := _saga_failure(error)) is not None:
             await _roll_back(saga, failed.cause, error)
             return
-        # Temporal would retry the workflow task forever; and a workflow with an open saga can't continue as new.
+        # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
+        # continue as new.
         workflow.logger.exception("the saga is rolled back because of a bug")
-        # A cancel may surface as the error of an activity that the workflow's own code waits for.
-        cause = saga.cancel_cause() if is_cancelled_exception(error) else None
-        await _roll_back(
-            saga, cause or Cause(kind=CauseKind.BUG, message=f"{type(error).__name__}: {as_one_line(error)}"), error
-        )
+        await _roll_back(saga, _cause_of_unexpected(saga, error), error)
+
+
+def _cause_of_failed_call(saga: Executor, error: ToolRefused | ToolUnavailable) -> Cause:
+    """The cause for a call's error that the body has not handled: the last step's failure, which names its step."""
+    for step in reversed(saga.steps):
+        if step.failure is not None:
+            return step.failure
+    return Cause(kind=CauseKind.REFUSED, message=str(error))
+
+
+def _cause_of_unexpected(saga: Executor, error: BaseException) -> Cause:
+    """The cause for an exception that is none of Countermand's: a bug, unless a cancel explains it."""
+    # A cancel may surface as the error of an activity that the workflow's own code waits for.
+    if is_cancelled_exception(error) and (cancelled := saga.cancel_cause()) is not None:
+        return cancelled
+    return Cause(kind=CauseKind.BUG, message=f"{type(error).__name__}: {as_one_line(error)}")
 
 
 def _saga_failure(error: BaseException) -> SagaFailed | None:
@@ -196,6 +216,7 @@ def _saga_failure(error: BaseException) -> SagaFailed | None:
 
 
 async def _roll_back(saga: Executor, cause: Cause, error: BaseException) -> None:
+    """Roll a saga back, and raise ``SagaRolledBack``. A saga past its pivot may commit instead, and raises nothing."""
     report = await saga.rollback(cause)
     if report.state is not SagaState.COMMITTED:
         raise SagaRolledBack(report) from error

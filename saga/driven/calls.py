@@ -90,12 +90,12 @@ class CallState:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether its result is that of an earlier call, by ``once_per``."""
+        """Whether the call's result is that of an earlier call, by ``once_per``."""
         return self.step is not None and self.step.repeated
 
     @property
     def outlives_sender(self) -> bool:
-        """Whether its step is under way without the process that has sent the call."""
+        """Whether the call's step is under way without the process that has sent the call."""
         step = self.step
         if step is None:
             return False
@@ -115,6 +115,7 @@ class Calls:
         self.steps: dict[str, Step] = {}
         self.cancelled: set[str] = set()
         self._calls: dict[str, CallState] = {}
+        # The identities of the calls that are being served, and of the script among them, which runs alone.
         self._in_flight: set[str] = set()
         self._alone: str | None = None
 
@@ -130,11 +131,12 @@ class Calls:
 
     def done(self) -> tuple[str, ...]:
         """The identities of the calls that a client has to account for: they have their effect, or may at any time."""
-        return tuple(
-            identity
-            for identity, call in self._calls.items()
-            if call.result is not None or call.outlives_sender or identity == self._alone
-        )
+        identities: list[str] = []
+        for identity, call in self._calls.items():
+            is_running_script = identity == self._alone
+            if call.result is not None or call.outlives_sender or is_running_script:
+                identities.append(identity)
+        return tuple(identities)
 
     def is_in_flight(self, call: CallState) -> bool:
         """Whether a request of a call is being served."""
@@ -155,6 +157,7 @@ class Calls:
         def must_wait() -> bool:
             if self.is_in_flight(call) or self._alone is not None:
                 return True
+            # A script waits for the other calls, unless one of them is pending. Then it is refused below.
             return alone and bool(self._in_flight) and not has_pending_step()
 
         # Several requests may wake at once, and the first of them makes the others wait again.
@@ -187,13 +190,19 @@ class Calls:
     def orphan_running_steps(self) -> None:
         """Note that the client is gone. The steps that were running in its process wait for another client."""
         for call in self._calls.values():
-            if (step := call.step) is not None:
-                step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
+            step = call.step
+            if step is None:
+                continue
+            # The code of a pending call has returned already, so that step no longer needs the process.
+            is_running = step.outcome is None and step.wait is None
+            runs_in_client = step.call.queue is not None
+            step.orphaned = is_running and runs_in_client
 
 
 def fail_alone(step: Step) -> None:
     """Have the executor undo only this step if it fails, and not the whole saga."""
-    step.tool = replace(step.tool, execution=replace(step.tool.execution, on_failure="continue"))
+    execution = replace(step.tool.execution, on_failure="continue")
+    step.tool = replace(step.tool, execution=execution)
 
 
 def result_of(step: Step) -> JsonObject | None:
@@ -201,5 +210,6 @@ def result_of(step: Step) -> JsonObject | None:
     is_queued = step.queued and step.outcome is None
     is_done = step.outcome is Outcome.DONE
     if step.tool.outbox and (is_queued or is_done):
+        # The commit may have made the call since. A repeat still gets the answer that the first request got.
         return Queued().model_dump()
     return step.result if is_done else None

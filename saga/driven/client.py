@@ -1,4 +1,12 @@
-"""The client's side of an ``ApplicationSaga``."""
+"""The client's side of an ``ApplicationSaga``.
+
+Each request is a Temporal update, which the saga first *accepts* and later answers. The first update also starts the
+saga's workflow, so a run that has no effect costs no workflow. A call's update has the call's id, and so is carried out
+once however often it is sent.
+
+The saga may end at any time, as when its lease runs out. Temporal then answers NOT_FOUND, and the client returns the
+workflow's result instead.
+"""
 
 import asyncio
 import uuid
@@ -65,8 +73,11 @@ class DrivenTransaction:
         is_congested: Callable[[], bool] = lambda: False,
     ) -> None:
         self.id = saga_id
-        self._client, self.start, self._task_queue = client, start, task_queue
+        self.start = start
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
+        self._client = client
+        self._task_queue = task_queue
+        # A client has a number only if its saga has started it, so that saga is running already.
         self._started = bool(start.client)
         self._admit = admit
         self._is_congested = is_congested
@@ -87,15 +98,16 @@ class DrivenTransaction:
         self._started = True
 
     async def call(self, request: CallRequest) -> Reply:
-        """Run a call as a step. Cancelling this stops the call and undoes it."""
+        """Run a call as a step. If the caller is cancelled, the saga stops the call and undoes it."""
         request = request.model_copy(update={"client": self.start.client})
         async with self._slots:
             try:
                 return await self._reply("countermand.call", request, request.id)
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                # A saga that starts its own clients gives the call to the next one.
+                # A saga that starts its own clients gives the call to its next client, so the call must not be stopped.
                 if not self.start.client:
-                    await asyncio.shield(if_found(self.handle.signal(ApplicationSaga.cancel_call, request.id)))
+                    cancelling = self.handle.signal(ApplicationSaga.cancel_call, request.id)
+                    await asyncio.shield(if_found(cancelling))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
 
@@ -111,36 +123,47 @@ class DrivenTransaction:
         return await self._despite_congestion(lambda: self._end(request))
 
     async def _end(self, request: EndRequest) -> Ended:
+        """Send the end once, and return how the saga has ended."""
         async with self._admit():
             accepting = self.handle.start_update(
                 "countermand.end", request, wait_for_stage=_ACCEPTED, result_type=Ended
             )
             update = await if_found(accepting)
-        return (update and await if_found(update.result())) or await self.handle.result()
+        if update is not None:
+            ended = await if_found(update.result())
+            if ended is not None:
+                return ended
+        # The workflow has closed before it could answer, so its own result says how the saga has ended.
+        return await self.handle.result()
 
     async def status(self) -> SagaReport:
         """Query the transaction's report: its steps, and the calls that wait for a person."""
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:
-        """Renew the lease without a call. It does not run out during a call, and begins again at its end."""
+        """Renew the lease, unless a call is under way: the lease does not run during a call, and restarts after it."""
         if not self._accepted_calls:
             await if_found(self.handle.signal(ApplicationSaga.renew))
 
     async def _send(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
+        """Send an update once, and wait for its reply. Only its acceptance needs a place from ``admit``."""
         async with self._admit():
             accepted = await self._start_update(update, request, id_)
         self._started = True
-        is_call = isinstance(request, CallRequest)
-        self._accepted_calls += is_call
+        if not isinstance(request, CallRequest):
+            return await accepted.result()
+
+        # The saga stops its lease's clock only for calls, so only those make ``renew`` unnecessary.
+        self._accepted_calls += 1
         try:
             return await accepted.result()
         finally:
-            self._accepted_calls -= is_call
+            self._accepted_calls -= 1
 
     async def _start_update(
         self, update: str, request: CallRequest | ModelRequest, id_: str
     ) -> WorkflowUpdateHandle[Reply]:
+        """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""
         if not self._started:
             start = WithStartWorkflowOperation(
                 ApplicationSaga.run,
@@ -156,15 +179,19 @@ class DrivenTransaction:
                     update, request, start_workflow_operation=start, wait_for_stage=_ACCEPTED, id=id_, result_type=Reply
                 )
             except WorkflowAlreadyStartedError:
+                # The saga has run and closed. The plain update below gets its earlier reply, or NOT_FOUND.
                 # The start operation holds the error too; if that is never retrieved, Python prints a warning.
                 with suppress(WorkflowAlreadyStartedError):
                     await start.workflow_handle()
         return await self.handle.start_update(update, request, wait_for_stage=_ACCEPTED, id=id_, result_type=Reply)
 
     async def _reply(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
+        """Return the saga's reply to an update. If the saga has closed, the reply says how it has ended."""
         reply = await self._despite_congestion(lambda: if_found(self._send(update, request, id_)))
         self._started = True
-        return reply or Reply(error=HAS_ENDED, ended=await self.handle.result())
+        if reply is None:
+            return Reply(error=HAS_ENDED, ended=await self.handle.result())
+        return reply
 
     async def _despite_congestion(self, send: Callable[[], Awaitable[T]]) -> T:
         """Repeat an update for as long as only load explains its errors. The saga carries it out once."""
@@ -173,5 +200,7 @@ class DrivenTransaction:
                 return await send()
             except (RPCError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
                 failure = error if isinstance(error, RPCError) else error.__cause__
-                if not (isinstance(failure, RPCError) and failure.status in _TOO_SLOW and self._is_congested()):
+                may_be_load = isinstance(failure, RPCError) and failure.status in _TOO_SLOW
+                # An outage has the same errors, and must reach the caller.
+                if not may_be_load or not self._is_congested():
                     raise

@@ -16,7 +16,7 @@ class Lease:
 
     Attributes:
         duration: How long the client may be silent at present.
-        is_paused: Whether the client has left on purpose, for another one to resume the saga.
+        is_paused: Whether the client has left on purpose, for another client to resume the saga.
         awaits_message: Whether the client's run has ended, and the thread's next message may continue the saga.
     """
 
@@ -54,7 +54,10 @@ class Lease:
         self._renewed = workflow.now()
 
     def pause(self, deadline: timedelta | None, *, for_message: bool) -> None:
-        """Wait for ``deadline`` to be resumed. Without one, the client has only sent notes, and is still there."""
+        """Give the next client until ``deadline`` to resume the saga.
+
+        Without a deadline, the present client has only sent its notes, and is still there.
+        """
         self.duration = deadline or self.duration
         self.is_paused = deadline is not None
         self.awaits_message = for_message

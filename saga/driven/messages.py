@@ -1,4 +1,14 @@
-"""What a client and its transaction send to each other."""
+"""What a client and its transaction send to each other.
+
+The *client* is the code that drives the saga from outside Temporal, such as a user's graph::
+
+    OpenTransaction    starts the saga
+    CallRequest        is answered with a Reply; so is a ModelRequest
+    Pause              stores the client's notes; the client that resumes the saga gets them as Progress
+    EndRequest         is answered with Ended
+
+Each of these stays in the saga's history, so most fields are left out while they have their defaults.
+"""
 
 from dataclasses import fields
 from datetime import timedelta
@@ -21,6 +31,8 @@ from countermand.saga.policy.limits import Carried, Expense, SessionState
 AnyObject = RootModel[JsonObject]
 
 _OF_MODELS = {"args", "result", "description"}
+"""The fields of a ``Tool`` that are pydantic models, or are only for a language model to read."""
+
 _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 """A described tool has neither models nor functions, and ``money`` needs a field of the result's model."""
 
@@ -29,21 +41,22 @@ _DATA = [field for field in fields(Tool) if field.repr and field.name not in _OF
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
 UNDECLARED = "undeclared"
-"""The key of a note that the saga reads: the names of the tools that its client has run outside it."""
+"""The key of the note with the names of the tools that the client has run outside the saga."""
 
 RISK = "risk"
-"""The key of another note that the saga reads: why no other client could continue from the checkpoint."""
+"""The key of the note that says why no other client could continue from the checkpoint."""
 
 DECISION = "decision"
-"""The key of a third one: how the agent, or a check, wants the saga to end."""
+"""The key of the note that says how the agent, or a check, wants the saga to end: a ``Wish``."""
 
 CONTINUES_KEPT = "continues_kept"
-"""The key of a fourth: whether the client's run was stopped before, and an earlier saga has kept its calls."""
+"""The key of the note that says that the client's run was stopped before, and an earlier saga has kept its calls."""
 
 Rollback = Literal["on_refusal", "on_error", "on_request"]
 """What rolls a run back; see ``Countermand.wrap``."""
 
 ClientNumber = Annotated[int, Field(exclude_if=not_)]
+"""A saga that starts its own clients numbers them from 1, and rejects all but the latest. Any other client has 0."""
 
 
 # A tool without its code. A workflow that is given one replays on any worker, and after the tool has changed.
@@ -66,14 +79,18 @@ class DescribedTool(Frozen):
         def runs_elsewhere(*_args: object) -> NoReturn:
             raise NotImplementedError("a described tool has no code")
 
+        # A request for approval says what the undo does, and takes that from the undo's docstring.
         runs_elsewhere.__doc__ = self.undo
         options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
-        options |= {name: _ADAPTERS[name].validate_python(value) for name, value in self.options.items()}
+        for name, value in self.options.items():
+            options[name] = _ADAPTERS[name].validate_python(value)
         result = _with_schema(self.result) if self.result else AnyObject
         return Tool(description="", args=AnyObject, result=result, dynamic=True, **options)
 
 
 def _with_schema(schema: JsonObject) -> type[AnyObject]:
+    """A model that accepts any object but reports this schema, from which a dry run makes up a result."""
+
     class Result(AnyObject):
         @classmethod
         @override
@@ -85,14 +102,16 @@ def _with_schema(schema: JsonObject) -> type[AnyObject]:
 
 def describe(tool: AnyTool, result: JsonObject | None = None) -> DescribedTool:
     """Return a tool's serializable description, which is all that a workflow needs."""
-    dumped = {
-        field.name: _ADAPTERS[field.name].dump_python(
-            value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True
-        )
-        for field in _DATA
-        if (value := getattr(tool, field.name)) != field.default
-    }
-    options = {name: value for name, value in dumped.items() if value != {}}
+    options: JsonObject = {}
+    for field in _DATA:
+        value = getattr(tool, field.name)
+        if value == field.default:
+            continue
+        adapter = _ADAPTERS[field.name]
+        dumped = adapter.dump_python(value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True)
+        # A group of options, such as ``Execution``, is empty if all of them have their defaults.
+        if dumped != {}:
+            options[field.name] = dumped
     functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
     return DescribedTool(options=options, functions=functions, undo=describe_undo(tool), result=result or {})
 
@@ -176,7 +195,7 @@ class Notes(Frozen):
     """Changes to the state that a client stores in its saga, so that another process can resume the run.
 
     Parallel requests arrive in any order. So each has all ``changes`` that are not acknowledged, and the saga ignores
-    those that a higher ``number`` of the same ``writer`` has overtaken.
+    any notes that arrive after those with a higher ``number`` from the same ``writer``.
     """
 
     writer: str = ""
@@ -193,7 +212,7 @@ class Wish(BaseModel):
 
     @property
     def is_rollback(self) -> bool:
-        """Whether it asks for the saga to be undone."""
+        """Whether the wish asks for the saga to be undone."""
         return bool(self.abort_reason or self.failed_check)
 
 

@@ -1,4 +1,9 @@
-"""The saga's side of its client's model calls: their audit entries, their usage, and their budgets."""
+"""The saga's side of its client's model calls: their audit entries, their usage, and their budgets.
+
+A client calls its model itself, and reports those calls with its next request. With a budget, it also asks before each
+model call. Say a session may use 100,000 tokens. The call that passes that limit is still made, and the next one waits
+until a person approves ``extend_model_budget``. The count then begins at 0 again.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -18,7 +23,7 @@ from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.daily_limits import LimitsInput
 from countermand.saga.policy.guard import Guard
 
-# Budgets for the model calls of a turn: once one is used up, the turn waits until a person allows more.
+_NO_BUDGET = Budget()
 
 
 @dataclass
@@ -50,10 +55,13 @@ class BudgetKeeper:
             return
         if self.budgets.session.is_used_up(self.in_session):
             await self._ask(agent, "session", self.budgets.session, self.in_session)
-            self.in_session, self.extensions = Used(), self.extensions + 1
-        if self.budgets.day == Budget():
+            self.in_session = Used()
+            self.extensions += 1
+
+        if self.budgets.day == _NO_BUDGET:
             return
         if self.in_day is None:
+            # Counting nothing returns what the tenant's other sagas have used today.
             self.in_day = await self._count_in_day(Used())
         if self.budgets.day.is_used_up(self.in_day):
             await self._ask(agent, "day", self.budgets.day, self.in_day)
@@ -68,24 +76,23 @@ class BudgetKeeper:
         cost = usage.cost
         money = {cost.currency: in_minor_units(cost.amount, cost.currency)} if cost else {}
         used = Used(tokens=usage.input_tokens + usage.output_tokens, money=money)
-        for budget in (self.budgets.session, self.budgets.day):
-            if used.tokens and budget.money is not None and budget.money.currency not in money:
-                currency = budget.money.currency.upper()
-                why = (
-                    f"{model} has no price in {currency}, which a budget needs: add it to COUNTERMAND_MODEL_PRICES "
-                    "(list prices need the extra 'prices')"
-                )
-                raise SagaFailed(Cause(kind=CauseKind.INVALID, message=why))
-        if self.budgets.session != Budget():
+        _check_priced(model, used, self.budgets.session)
+        _check_priced(model, used, self.budgets.day)
+        if self.budgets.session != _NO_BUDGET:
             self.in_session = self.in_session.plus(used)
         return used
 
     async def count_in_day(self, used: Used) -> None:
         """Count a model call in the tenant's day. Raises ``SagaFailed`` if the saga was stopped meanwhile."""
-        if self.budgets.day != Budget():
+        if self.budgets.day != _NO_BUDGET:
             self.in_day = await self._count_in_day(used)
 
     async def _ask(self, agent: str, scope: str, budget: Budget, used: Used) -> None:
+        """Ask a person to extend a budget. The request is a step of the saga, so it is approved like any other call.
+
+        Raises:
+            SagaFailed: The extension was not granted.
+        """
         args = ExtendModelBudget(
             budget=f"{budget} per {scope}",
             used=str(used),
@@ -101,6 +108,7 @@ class BudgetKeeper:
             raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=message)) from error
 
     async def _count_in_day(self, used: Used) -> Used:
+        """Add to the tenant's count for the day, which all its sagas share, and return that count."""
         try:
             return await workflow.execute_activity(
                 "count_model_use",
@@ -116,6 +124,17 @@ class BudgetKeeper:
             raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error
 
 
+def _check_priced(model: str, used: Used, budget: Budget) -> None:
+    """Raise ``SagaFailed`` if a budget limits money, and a model call has no cost in its currency to count."""
+    if budget.money is None or not used.tokens or budget.money.currency in used.money:
+        return
+    why = (
+        f"{model} has no price in {budget.money.currency.upper()}, which a budget needs: add it to "
+        "COUNTERMAND_MODEL_PRICES (list prices need the extra 'prices')"
+    )
+    raise SagaFailed(Cause(kind=CauseKind.INVALID, message=why))
+
+
 class ModelLog:
     """Audits a client's model calls and counts them against budgets, once each, however often they are reported.
 
@@ -125,8 +144,9 @@ class ModelLog:
 
     def __init__(self, guard: Guard, agent: str | None) -> None:
         self.usage: dict[str, Usage] = {}
-        self._guard, self._agent = guard, agent or "graph"
-        self._known: set[str] = set()
+        self._guard = guard
+        self._agent = agent or "graph"
+        self._recorded_ids: set[str] = set()
         self._keeper: BudgetKeeper | None = None
         self._counting: list[asyncio.Task[None]] = []
         self._asking = asyncio.Lock()
@@ -134,46 +154,58 @@ class ModelLog:
     def record(self, decisions: Sequence[Decision]) -> None:
         """Log and count the decisions that are new. Raises ``SagaFailed`` if a budget lacks a price."""
         journal = self._guard.saga.journal
-        new: list[ModelDecision] = []
+        model_calls: list[ModelDecision] = []
         for decision in decisions:
-            if decision.id in self._known:
+            if decision.id in self._recorded_ids:
                 continue
-            self._known.add(decision.id)
+            self._recorded_ids.add(decision.id)
             if isinstance(decision, RefusedCall):
                 journal.record_verdict(decision.tool, decision.args, rule=decision.rule, verdict="refused")
-                continue
-            new.append(decision)
-            agent, model = decision.agent or self._agent, decision.model
-            journal.record_decision(agent, model=model, prompt=decision.prompt, reply=decision.reply)
-            self.usage[model] = self.usage.get(model, Usage()).plus(decision.usage)
-            measure_usage(model, decision.usage)
+            else:
+                self._log(decision)
+                model_calls.append(decision)
+
+        # Counting may raise, so all calls are logged first. There is a keeper only once a client has named budgets.
         if (keeper := self._keeper) is not None:
-            for decision in new:
+            for decision in model_calls:
                 used = keeper.count_in_session(decision.model, decision.usage)
                 self._counting.append(asyncio.create_task(keeper.count_in_day(used)))
-                self._remember(keeper)
+                self._save_in_session(keeper)
+
+    def _log(self, decision: ModelDecision) -> None:
+        """Add a model call to the audit entries, to the saga's usage, and to the metrics."""
+        model = decision.model
+        agent = decision.agent or self._agent
+        self._guard.saga.journal.record_decision(agent, model=model, prompt=decision.prompt, reply=decision.reply)
+        self.usage[model] = self.usage.get(model, Usage()).plus(decision.usage)
+        measure_usage(model, decision.usage)
 
     async def admit(self, request: ModelRequest) -> None:
         """Wait for a person's approval if a budget is used up. Raises ``SagaFailed``."""
-        seen = self._guard.seen
-        keeper = self._keeper = self._keeper or BudgetKeeper(
-            request.budgets, self._guard, seen.budget_used, extensions=seen.budget_extensions
-        )
+        if self._keeper is None:
+            seen = self._guard.seen
+            self._keeper = BudgetKeeper(
+                request.budgets, self._guard, seen.budget_used, extensions=seen.budget_extensions
+            )
+        keeper = self._keeper
+
         # Agents that run in parallel share one question.
         async with self._asking:
-            # Not ``gather``, which yields for finished tasks only before Python 3.12: see ``wait_until``.
+            # The earlier calls have to be counted first. ``gather`` would not replay on every version of Python: it
+            # yields for finished tasks only before 3.12.
             for counting in self._counting:
                 await counting
             try:
                 await keeper.admit_call(request.agent or self._agent)
             finally:
-                self._remember(keeper)
+                self._save_in_session(keeper)
 
     async def close(self) -> None:
         """Wait until all model calls are counted against the tenant's daily budget."""
         if self._counting:
             await workflow.wait(self._counting)
 
-    def _remember(self, keeper: BudgetKeeper) -> None:
+    def _save_in_session(self, keeper: BudgetKeeper) -> None:
+        """Put the keeper's count into the session's state, so that the session's next saga continues from it."""
         used = {"budget_used": keeper.in_session, "budget_extensions": keeper.extensions}
         self._guard.seen = self._guard.seen.model_copy(update=used)

@@ -63,7 +63,8 @@ class Questions:
             if state.question is None:
                 self.ask(state, call, rule)
             raise Deferred("it waits for an approval")
-        # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
+
+        # A served run may stop for a sibling's approval, and then send this call again, so it keeps the decision.
         is_served = request.client != 0
         if not is_served:
             state.question = None
@@ -73,6 +74,7 @@ class Questions:
         """Open a request for the approval of a call. It is closed when the call gets another, or the saga ends."""
         self.asked += 1
         approval_id = f"{self._saga.id}:a{self.asked}"
+        # The call is no step yet. The request for approval gets a stand-in, which is never registered.
         context = StepContext(
             saga_id=self._saga.id,
             step_no=len(self._saga.steps) + 1,
@@ -101,7 +103,7 @@ class Questions:
         return question
 
     async def still_open(self, question: Question) -> ApprovalRequest | None:
-        """A question as the client shows it; None if it has been decided."""
+        """The request for approval that the client shows for a question; None if the question has been decided."""
         # The task of a new question has yet to register it with the guard.
         await asyncio.sleep(0)
         return next((approval for approval in self._guard.approvals.pending if approval.id == question.id), None)
@@ -118,7 +120,10 @@ class Questions:
         return "user" if is_rejected else None
 
     def _consent_to(self, request: CallRequest, state: CallState, call: Call) -> Consent | None:
-        """The decision on a call's approval, if there is one."""
+        """The decision on a call's approval, if there is one: from the client's user, or from an operator.
+
+        A refusal holds even if the call has changed since the question. A grant does not, so the question is dropped.
+        """
         if state.rejection is not None:
             return state.rejection
         if request.approved is False:
@@ -138,17 +143,26 @@ class Questions:
     def _is_granted_by_user(self, request: CallRequest, state: CallState, call: Call) -> bool:
         """Whether the client's user has granted the last approval of a call, and has seen the call as it is now."""
         shown = state.last_question
-        if not request.approved or self._policy.four_eyes or shown is None or request.question != shown.id:
+        # With four eyes, a second person has to approve, so the user's own answer does not count.
+        if not request.approved or self._policy.four_eyes:
             return False
-        # Other arguments than those that were shown are the user's own.
+        if shown is None or request.question != shown.id:
+            return False
+        # If the arguments differ from those that were shown, the user has edited them, and so has seen them.
         is_edited = call.args != shown.call.args
         return is_edited or _is_same_call(call, shown.call)
 
 
 def refusal_after_answer(request: CallRequest, state: CallState) -> str:
-    """The refusal of a call that has used its person's answer already, or else nothing: one approval allows one try."""
+    """The earlier refusal of a call that has used its person's answer already; "" if the call may be made.
+
+    A task with several approvals runs again for each answer, and sends all its calls again. A call that its provider
+    has refused would then be made once more, although one approval allows only one try.
+    """
     step = state.step
-    if step is None or step.outcome is not Outcome.REFUSED or step.failure is None or step.withdrawn:
+    if step is None or step.failure is None:
+        return ""
+    if step.outcome is not Outcome.REFUSED or step.withdrawn:
         return ""
     was_tried = step.activity is not None and not step.not_called
     was_rejected = request.approved is False
@@ -156,5 +170,6 @@ def refusal_after_answer(request: CallRequest, state: CallState) -> str:
 
 
 def _is_same_call(call: Call, shown: Call) -> bool:
+    """Whether a call is as a person has seen it: with the same arguments, caller and price."""
     # Each request describes its tool again, so the two tools are never equal.
     return replace(call, tool=shown.tool) == shown

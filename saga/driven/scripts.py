@@ -50,6 +50,7 @@ class Scripts:
     async def run(self, request: CallRequest, state: CallState) -> JsonObject:
         """Plan a script, and run it once it is admitted. Raises ``ToolRefused``, also if it needs an approval."""
         if state.half_done is not None:
+            # An earlier request has had some of the script's effects, which another run would repeat.
             raise state.half_done
         runner = self._runner_for(request)
         call = await self._prepare(request)
@@ -57,18 +58,22 @@ class Scripts:
         if plan is None or plan.script != call.args["script"]:
             plan = await runner.plan(call)
             if request.approved:
-                # Nobody has seen this plan yet.
+                # The answer was given for another plan: no person has seen this one yet.
                 request = request.model_copy(update={"approved": None})
         if self._dry_run is not None:
             return plan.result.model_dump(mode="json")
-        # The plan stays only if ``admit`` raises.
+
+        # If the plan needs an approval, ``admit`` raises, and the plan stays for the request that brings the answer.
         state.plan = plan
         admitted = self._admit(request, plan.added_to(call), request.details.ask or plan.asks)
         state.plan = None
         return await self._execute(runner, plan, admitted, state)
 
     def _runner_for(self, request: CallRequest) -> ScriptRunner:
+        """A runner for the script of a request, with the tools that the script may call."""
+
         def detach(step: Step) -> None:
+            # The step gets the request's context but not its queue, so that any process can run it.
             step.call = step.call.model_copy(update={"request": request.id, "context": request.details.context})
 
         tools = {tool.name: tool for tool in map(DescribedTool.as_tool, request.details.script_tools)}
@@ -79,7 +84,8 @@ class Scripts:
     async def _execute(
         self, runner: ScriptRunner, plan: ScriptPlan, admitted: Admitted, state: CallState
     ) -> JsonObject:
-        owned_before = {*self._guard.seen.owned}
+        """Make the calls of an admitted script, and note the ids that they return, also if the script fails."""
+        owned_before = set(self._guard.seen.owned)
         try:
             result = await runner.execute(plan, admitted)
         except ToolRefused as failure:
@@ -89,5 +95,5 @@ class Scripts:
                 state.half_done = failure
             raise
         finally:
-            self.returned_ids |= {*self._guard.seen.owned} - owned_before
+            self.returned_ids.update(set(self._guard.seen.owned) - owned_before)
         return result.model_dump(mode="json")

@@ -122,13 +122,18 @@ class ApplicationSaga:
             raise SagaFailed(Cause(kind=end.kind, message=end.reason or "the client rolled it back", advice=end.advice))
         self._saga.note_answer(end.answer)
         if end.reason:
+            # A commit has a reason only if the run has reached its end with a flaw.
             self._saga.note_flaw(Cause(kind=end.kind, message=end.reason, advice=end.advice))
 
     def _keeps_calls(self) -> bool:
+        """Whether a failure now leaves the finished calls in effect, because no rollback was requested."""
         if self._start.rollback != "on_request":
             return False
+        wish = Wish.model_validate(self._notes.get(DECISION, {}))
+        if wish.is_rollback:
+            return False
         # A policy with ``all_or_none`` is a request too, which was made in advance.
-        return not Wish.model_validate(self._notes.get(DECISION, {})).is_rollback and self._guard.is_complete()
+        return self._guard.is_complete()
 
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> Reply:
@@ -189,6 +194,7 @@ class ApplicationSaga:
     def pause(self, pause: Pause) -> None:
         """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
         self._record(pause)
+        # A signal can't be rejected. The model calls of a replaced client count, and the rest is ignored.
         if pause.client != self._client:
             return
         self._note(pause.notes)
@@ -197,9 +203,9 @@ class ApplicationSaga:
 
     @workflow.update(name="countermand.resume")
     async def resume(self) -> Progress:
-        """Hand the transaction to a client, once the calls of the previous one have their outcomes.
+        """Hand the transaction to a client, once the calls of the previous client have their outcomes, or are pending.
 
-        The result says whether it was ``paused`` until now. If it was not, the previous client is gone.
+        The result says whether the saga was ``paused`` until now. If it was not, the previous client is gone.
         """
         was_paused = self._lease.is_paused
         self._lease.resume()
@@ -229,7 +235,9 @@ class ApplicationSaga:
     def result(self, identity: str) -> Reply:
         """The result of a call that is done."""
         state = self._calls.find(identity)
-        return Reply() if state is None else Reply(result=state.result, repeated=state.is_repeated)
+        if state is None:
+            return Reply()
+        return Reply(result=state.result, repeated=state.is_repeated)
 
     # What a client says besides its calls.
 
@@ -240,36 +248,44 @@ class ApplicationSaga:
         return self._client
 
     def _record(self, request: WithDecisions) -> None:
+        """Log the model calls that a request reports. If a budget can't count them, the saga is rolled back."""
         try:
             self._models.record(request.decisions)
         except SagaFailed as error:
             self._stop(error.cause)
 
     def _note(self, notes: Notes) -> None:
-        # Parallel requests arrive in any order, and a later one has all the changes of an earlier one.
+        """Store a client's notes for its successors, and pass on those that concern the saga's own end."""
+        # Parallel requests arrive in any order, and a later request has all the changes of an earlier one.
         if notes.number <= self._last_notes.get(notes.writer, 0):
             return
         self._last_notes[notes.writer] = notes.number
         self._notes.update(notes.changes)
-        if isinstance(undeclared := notes.changes.get(UNDECLARED), list):
+
+        undeclared = notes.changes.get(UNDECLARED)
+        if isinstance(undeclared, list):
             self._saga.note_undeclared(tuple(map(str, undeclared)))
         if notes.changes.get(CONTINUES_KEPT):
             self._saga.note_kept_part()
 
     def _learn(self, seen: SessionState) -> None:
+        """Give the guard what the client has read outside the saga, since ownership, taint and limits depend on it."""
         self._guard.seen = self._guard.seen.merged(seen)
         self._guard.spending.earlier = self._guard.seen.spent
 
     # The saga's end.
 
     def _stop(self, cause: Cause) -> None:
+        """Have the saga rolled back as if its client had asked for that, unless its end was requested before."""
         if self._end is None:
             self._end = EndRequest(commit=False, reason=cause.message, kind=cause.kind)
 
     def _is_over(self) -> bool:
+        """Whether the saga takes no more calls: it has failed, its end was requested, or its client is gone."""
         return self._saga.stopping or self._end is not None or bool(self._gone)
 
     async def _wait_for_end(self) -> None:
+        """Wait until the saga takes no more calls, or until its lease has run out."""
         while not self._is_over():
             duration = self._lease.duration
             left = self._lease.time_left
@@ -280,6 +296,7 @@ class ApplicationSaga:
             await wait_until(lambda was=duration: self._is_over() or self._lease.duration != was, within=left)
 
     def _expire(self) -> None:
+        """Note that the lease has run out. A saga that has waited for its user's message gets a cause of its own."""
         self._gone = f"the client was silent for {self._lease.duration.total_seconds():g} s"
         if self._lease.awaits_message:
             raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
@@ -287,11 +304,13 @@ class ApplicationSaga:
     async def _answer_requests(self) -> None:
         """Publish the final ``Ended`` result, once the saga is decided and no request is running.
 
-        A commit is answered by the workflow task that records it, which also schedules its audit entries.
+        The client of a commit need not wait for the audit log: the workflow task that records the commit also answers
+        it, and only schedules the entries. This task then keeps the workflow open until every request has its reply.
         """
 
         def is_decided() -> bool:
-            return self._is_closed or (self._end is not None and self._saga.state in LASTING)
+            has_committed = self._end is not None and self._saga.state in LASTING
+            return has_committed or self._is_closed
 
         await workflow.wait_condition(lambda: is_decided() and not self._lease.is_serving)
         await self._models.close()
@@ -299,12 +318,14 @@ class ApplicationSaga:
         await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 
     def _how_it_ended(self) -> Ended:
+        """The saga's report, with what the client's next saga, or a repeat of its request, needs to know."""
         report = self._saga.report()
         if self._dry_run is not None:
             report = report.model_copy(update={"plan": tuple(self._dry_run.plan)})
         return Ended(
             report=report,
             session=self._guard.session_state(),
+            # After a stop past the pivot, another saga may finish the run, under the same limits.
             carried=self._guard.spending.to_carry() if can_go_forward(report) else Carried(),
             answer=self._end.answer if self._end and self._end.commit else {},
             repeated=repeated_steps(self._saga.steps),
@@ -319,36 +340,62 @@ class ApplicationSaga:
         if state.question is not None:
             reply = reply.model_copy(update={"approval": await self._questions.still_open(state.question)})
         if request.details.script_tools:
+            # The client has not seen the script's calls, and so can't know whether one of them was irreversible.
             return reply.model_copy(update={"pivoted": self._saga.pivoted})
         if state.is_repeated and reply.result is not None:
             return reply.model_copy(update={"repeated": True})
         return reply
 
     async def _reply_unless_pending(self, request: CallRequest, state: CallState) -> Reply:
-        """Serve a request, but reply "pending" as soon as it waits for a provider. A repeat joins that wait."""
+        """Serve a request, but reply "pending" as soon as it waits for a provider. A repeat joins that wait.
+
+        Say a payment needs a confirmation by the user's bank. The first request gets "pending", and its run pauses,
+        while the saga continues to serve the request. The resumed run sends the call again, and gets the result.
+        """
         earlier = state.unanswered
-        sent = earlier or Unanswered(request.id, asyncio.create_task(self._serve(request, state)))
-        if earlier is not None:
+        if earlier is None:
+            sent = Unanswered(request.id, asyncio.create_task(self._serve(request, state)))
+        else:
+            sent = earlier
             self._check_provider_now(earlier)
-        while not sent.reply.done():
-            await workflow.wait_condition(lambda: sent.reply.done() or self._awaited_by(sent) is not None)
-            if not sent.reply.done() and (pending := self._awaited_by(sent)):
-                state.unanswered = sent
-                if pending.step_no != self._calls.steps[sent.request_id].no:
-                    # No process would be there to make the call when its turn comes.
-                    sent.behind = self._saga.steps[pending.step_no - 1]
-                    self._calls.cancel(sent.request_id)
-                return Reply(pending=pending)
+
+        pending = await self._until_replied_or_pending(sent)
+        if pending is not None:
+            state.unanswered = sent
+            self._stop_if_held_up(sent, pending)
+            return Reply(pending=pending)
+
         state.unanswered = None
         reply = sent.reply.result()
         if earlier is None:
             return reply
-        # That reply was for the earlier request. It also is this one's only if the call has failed for good.
-        # A call that waited for a lock was stopped at once, so the step before it may still be pending.
+        # That reply was for the earlier request, and counts for this request only if the call has failed for good.
+        # A call that was held up was stopped at once, so the step before it may still be pending.
         was_only_held_up = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
         if was_only_held_up or reply.result is not None or self._is_over():
             return await self._reply_unless_pending(request, state)
         return reply
+
+    async def _until_replied_or_pending(self, sent: Unanswered) -> PendingStep | None:
+        """Wait until a request has its reply or waits for a pending step. Returns that step, or else None."""
+        # The step may no longer be pending when this task runs again.
+        while not sent.reply.done():
+            await workflow.wait_condition(lambda: sent.reply.done() or self._awaited_by(sent) is not None)
+            if sent.reply.done():
+                break
+            if (pending := self._awaited_by(sent)) is not None:
+                return pending
+        return None
+
+    def _stop_if_held_up(self, sent: Unanswered, pending: PendingStep) -> None:
+        """Stop a call that waits behind another call's pending step. It is made when it is sent again.
+
+        Its run pauses now, so no process would be there to make the call when its turn comes.
+        """
+        own_step = self._calls.steps[sent.request_id]
+        if pending.step_no != own_step.no:
+            sent.behind = self._saga.steps[pending.step_no - 1]
+            self._calls.cancel(sent.request_id)
 
     def _check_provider_now(self, sent: Unanswered) -> None:
         """Poll the pending step that a request waits for. The call was sent again, so its user may have acted."""
@@ -361,15 +408,21 @@ class ApplicationSaga:
         step = self._calls.steps.get(sent.request_id)
         if step is None or self._is_over():
             return None
-        follows_all_others = step.is_waiting and bool(step.irreversible or step.tool.paid_by)
-        candidates = self._saga.steps if follows_all_others or step.locking else [step]
-        waits = [candidate.wait for candidate in candidates if candidate.wait]
-        return next((wait.pending for wait in waits if wait.listening and not wait.hinted), None)
+        # An irreversible call waits for its siblings, a purchase for its payment, and any call for a lock's holder.
+        follows_others = step.is_waiting and bool(step.irreversible or step.tool.paid_by)
+        candidates = self._saga.steps if follows_others or step.locking else [step]
+        for candidate in candidates:
+            wait = candidate.wait
+            # A poll that is due or under way may end the wait, so the reply waits for that poll.
+            if wait is not None and wait.listening and not wait.hinted:
+                return wait.pending
+        return None
 
     async def _serve(self, request: CallRequest, state: CallState) -> Reply:
         """Run a call, and turn its result or its error into a reply."""
         if self._is_over():
             return Reply(error=HAS_ENDED, ended=await asyncio.shield(self._ended))
+
         result = None
         problem = ""
         with self._lease.serving():
@@ -380,8 +433,11 @@ class ApplicationSaga:
             except SagaFailed as error:
                 problem = error.cause.for_customer(workflow.info().workflow_id).message
         self._lease.renew()
-        if not (self._saga.stopping or self._end):
+        is_ending = self._saga.stopping or self._end is not None
+        if not is_ending:
             return Reply(result=result, error=problem)
+
+        # The call's result means nothing until it is known whether the saga commits.
         ended = await asyncio.shield(self._ended)
         if ended.report.state is not SagaState.COMMITTED:
             # The call may have succeeded, but it was undone with the others.
@@ -393,40 +449,62 @@ class ApplicationSaga:
         details = request.details
         self._learn(details.seen)
         if details.new_names or details.policy.ruled_tools:
+            # The client may be of a later release than the one that has started the saga.
             self._guard.follow_release(details.policy, details.new_names)
-        if state.step is not None and state.step.orphaned:
-            # The step's client was lost while the step ran. Its retries now run in this client's process.
-            state.step.adopt(queue=details.queue, request=request.id)
-            if state.step.tool.repeatable and state.running is not None and self._calls.is_in_flight(state):
-                self._calls.steps[request.id] = state.step
-                return await asyncio.shield(state.running)
+
+        if (running := self._adopt_orphan(request, state)) is not None:
+            return await asyncio.shield(running)
+
         is_script = bool(details.script_tools)
         async with self._calls.turn_of(state, alone=is_script, has_pending_step=lambda: bool(self._saga.pending)):
             if (result := state.result) is not None:
                 return result
-            if details.shares_task and (refusal := refusal_after_answer(request, state)):
-                raise ToolRefused(refusal)
+            if details.shares_task:
+                refusal = refusal_after_answer(request, state)
+                if refusal:
+                    raise ToolRefused(refusal)
+
             if is_script:
                 state.own_result = await self._scripts.run(request, state)
             else:
                 state.own_result = await self._simulate(request)
             if state.own_result is not None:
                 return state.own_result
+
+            # A task of its own, so that a later client's request can wait for it too.
             state.running = asyncio.create_task(self._make_step(request))
             return await state.running
+
+    def _adopt_orphan(self, request: CallRequest, state: CallState) -> asyncio.Task[JsonObject | None] | None:
+        """If a call's client was lost while its step ran, move the step to the process of this request's client.
+
+        Returns:
+            The task of that step, if it now retries the call in this process. The request then only waits for it.
+        """
+        step = state.step
+        if step is None or not step.orphaned:
+            return None
+        step.adopt(queue=request.details.queue, request=request.id)
+        is_still_running = state.running is not None and self._calls.is_in_flight(state)
+        if not step.tool.repeatable or not is_still_running:
+            return None
+        self._calls.steps[request.id] = step
+        return state.running
 
     async def _simulate(self, request: CallRequest) -> JsonObject | None:
         """Return a made-up result for a call that a dry run skips; None if the call has to be made."""
         if self._dry_run is None:
             return None
         call = await self._prepare(request)
-        asks = self._guard.judge(call) or request.details.ask
-        if not self._dry_run.skips(call, asks):
+        approval_rule = self._guard.judge(call) or request.details.ask
+        if not self._dry_run.skips(call, approval_rule):
             return None
-        result = await self._dry_run.simulate(self._guard, call, asks)
+        result = await self._dry_run.simulate(self._guard, call, approval_rule)
         return result if isinstance(result, dict) else {}
 
     async def _make_step(self, request: CallRequest) -> JsonObject | None:
+        """Take a call through the guard and the executor, and return its result for the client."""
+
         def is_stopped() -> bool:
             return self._is_over() or request.id in self._calls.cancelled
 
@@ -439,18 +517,20 @@ class ApplicationSaga:
         admitted = self._register(request, await self._prepare(request), details.ask)
         step = admitted.step
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
-        # Another process may commit, so any can make a queued call.
+        # A call in the outbox is made at the commit, when this process may be gone. So it gets no queue.
         if details.queue is not None and not step.tool.outbox:
             step.call = step.call.model_copy(update={"queue": details.queue, "environment": details.environment})
         step.lease = self._start.lease
-        step.adoptable = bool(self._client)
+        # Only a saga that starts its own clients numbers them, and replaces a client that is lost.
+        step.adoptable = self._client != 0
         step.waited_for_locks = details.waited_for_locks
         if self._start.rollback != "on_refusal":
-            # The graph may handle a provider's outage.
+            # In these modes the graph may handle a provider's outage itself, so a failed call must not end the saga.
             fail_alone(step)
         return admitted
 
     async def _prepare(self, request: CallRequest) -> Call:
+        """Turn a request into a call that the guard has checked and priced."""
         details = request.details
         # The client does not know which kinds of ids the calls of its scripts have returned.
         tool = checking_ids(details.tool.as_tool(), request.args, self._scripts.returned_ids)

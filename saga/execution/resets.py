@@ -138,7 +138,11 @@ def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:
     # A step that was refused in this run does not account for the same call of an earlier run, which may have landed.
     own = [step for step in ledger.steps if step.outcome is not Outcome.REFUSED]
     in_effect = [step for step in recorded if not step.leaves_no_effect]
-    return [step for step in in_effect if not any(same_call(step, other) for other in own)]
+
+    def is_repeated(step: Step) -> bool:
+        return any(same_call(step, other) for other in own)
+
+    return [step for step in in_effect if not is_repeated(step)]
 
 
 def _conflict(step: Step, why: str) -> Cause:

@@ -362,7 +362,8 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
     for other in steps:
         is_later_update = other.no > step.no and other.tool.reads_first
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
-        if is_later_update and other.is_watched and (is_creation or shares_a_lock):
+        may_share_object = is_creation or shares_a_lock
+        if is_later_update and other.is_watched and may_share_object:
             return other
     return None
 

@@ -1,4 +1,4 @@
-"""Requests to Temporal: for a workflow that may not exist, and for many workflows at a time."""
+"""Requests to Temporal: for a workflow that may not exist or is busy, for many at a time, and by search attributes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -24,7 +24,8 @@ SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
 SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER)
 
 _BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 1.0
+_FIRST_PAUSE = 0.02
+_LONGEST_PAUSE = 1.0
 
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
@@ -51,6 +52,7 @@ async def update_shared(
     """
     pause = _FIRST_PAUSE
     while True:
+        # Temporal's client can use a start operation only once.
         operation = start()
         try:
             return await client.execute_update_with_start_workflow(update, argument, start_workflow_operation=operation)
@@ -86,7 +88,7 @@ class StoredData:
 
     @workflow.run
     async def run(self, _data: object) -> None:
-        """Do nothing."""
+        """Do nothing: the workflow's first event holds the data, and ``read_start_input`` reads it."""
 
 
 async def read_start_input(
@@ -132,7 +134,8 @@ def owner_in(attributes: TypedSearchAttributes) -> Principal | None:
 
 def quoted(value: str) -> str:
     """A string literal for a visibility query, with quotes and backslashes escaped."""
-    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
+    escaped = value.replace("\\", "\\\\").replace("'", "\\'")
+    return f"'{escaped}'"
 
 
 def owner_query(owner: Principal) -> str:
@@ -141,5 +144,6 @@ def owner_query(owner: Principal) -> str:
 
 
 def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:
-    values = (state, owner.tenant, owner.user)
-    return [SearchAttributePair(key, value) for key, value in zip(SEARCH_ATTRIBUTES, values, strict=True) if value]
+    """The search attributes for an owner and a state. One that has no value, as for an unknown user, is left out."""
+    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
+    return [SearchAttributePair(key, value) for key, value in pairs if value]

@@ -1,4 +1,9 @@
-"""The traces of a backup restore in Temporal: terminated workflows, and sagas held for an operator's decision."""
+"""The traces of a backup restore in Temporal: terminated workflows, and sagas held for an operator's decision.
+
+A saga that was open in a backup may have made more calls since, or committed, and no history shows that. Undoing the
+steps that the backup knows could refund an order that was shipped. So a restore terminates such a saga, and *holds*
+its steps as residuals, which only an operator resolves.
+"""
 
 from typing import NoReturn
 
@@ -40,30 +45,41 @@ AFTER_BACKUP = Tool(
 def after_backup(like: StepContext) -> RecordedStep:
     """Build the placeholder step for whatever the saga of the call ``like`` did after the backup."""
     key = StepKey(like.saga_id, like.execution, _LAST)
-    call = StepContext(**key._asdict(), key=str(key), principal=like.principal, session=like.session)
+    call = StepContext(
+        saga_id=like.saga_id,
+        execution=like.execution,
+        step_no=_LAST,
+        key=str(key),
+        principal=like.principal,
+        session=like.session,
+    )
     return RecordedStep(tool=AFTER_BACKUP.name, call=call, args={}, outcome=Outcome.UNKNOWN, stray_attempt=False)
 
 
 def for_a_person(step: RecordedStep) -> RecordedStep:
     """Return the step changed so that no undo or check runs until an operator decides."""
     if step.compensation is Compensation.PENDING:
-        begun = {
-            "compensation": Compensation.FAILED,
-            "message": "it was under way in the backup, and may have finished",
-        }
-        return step.model_copy(update=begun if step.undo_no else {"compensation": Compensation.NONE})
+        has_begun = bool(step.undo_no)
+        if not has_begun:
+            return step.model_copy(update={"compensation": Compensation.NONE})
+        message = "it was under way in the backup, and may have finished"
+        return step.model_copy(update={"compensation": Compensation.FAILED, "message": message})
+
     if step.compensation in {Compensation.DONE, Compensation.NOOP}:
+        # A step that has had its last check is no longer watched for a late request.
         check = step.check or Check(was_undone=step.compensation is Compensation.DONE)
-        return step.model_copy(update={"check": check.model_copy(update={"is_last": True})})
+        last_check = check.model_copy(update={"is_last": True})
+        return step.model_copy(update={"check": last_check})
     return step
 
 
 async def was_held(client: Client, saga_id: str, run_id: str | None = None) -> bool:
-    """Return True if a saga's run (by default the newest) was held after a restore, even if it is settled by now."""
+    """Return True if a saga's run (by default the newest) was held after a restore, even if it is resolved by now."""
     residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
     if residuals is None or RESTORED not in residuals.raw_info.memo.fields:
         return False
     saga = await describe_workflow(client, saga_id, run_id)
+    # A run that began after the hold is a new saga with the same id.
     return saga is None or saga.start_time <= residuals.start_time
 
 

@@ -1,10 +1,22 @@
-"""Reads a saga from the runs of all its workflows: its steps, its large payloads, and whether it holds its locks."""
+"""Reads a saga from the runs of all its workflows: its steps, its large payloads, and whether it holds its locks.
+
+No single history has a whole saga. One saga may be spread over these workflows, and a reset gives each further runs::
+
+    run-7              its calls, and the undos of its rollback
+    recover/run-7      its undos, if its own workflow was terminated
+    revoke/run-7       its undos, if it was revoked after its commit
+    residuals/run-7    the undos that had to wait
+
+A workflow id may be used again, for a new saga. An *execution* is one such use. Once Temporal has deleted a saga's
+histories, its record (``ClosedSaga``) takes their place.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import chain
 from operator import not_
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -37,8 +49,11 @@ _CLOSES_WITHIN = 3.0
 _CACHED_SAGAS = 4
 """Sagas whose steps a process caches: a rollback reads the same saga once per step."""
 
-_SETTLED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+_FINAL = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+"""The states in which a saga has nothing left to undo."""
+
 _CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
+"""The ways in which a workflow ends without running any more code, so that its saga needs a recovery."""
 
 
 # Reads a saga's steps from the histories of all its workflows, and payloads that were too large to carry.
@@ -51,17 +66,30 @@ async def all_steps(client: Client, saga_id: str, execution: str | None = None) 
     """
     execution = execution or await read_execution(client, saga_id)
     runs = await _runs(client, saga_id)
-    return merge_runs([step for step in run if not execution or step.call.execution in {execution, ""}] for run in runs)
+    if execution:
+        runs = [_of_execution(run, execution) for run in runs]
+    return merge_runs(runs)
+
+
+def _of_execution(steps: list[RecordedStep], execution: str) -> list[RecordedStep]:
+    """The steps of one use of a saga's id. A step that names no execution counts for any."""
+    return [step for step in steps if step.call.execution in {execution, ""}]
 
 
 async def read_execution(client: Client, workflow_id: str, run_id: str | None = None) -> str | None:
     """The execution that a run belongs to, by default the newest run; None if there is no such run."""
     first = await if_found(_first_event(client, workflow_id, run_id))
-    return execution_of(first.workflow_execution_started_event_attributes.original_execution_run_id) if first else None
+    if first is None:
+        return None
+    # A reset keeps the original run's id, so all runs of one saga have the same execution.
+    return execution_of(first.workflow_execution_started_event_attributes.original_execution_run_id)
 
 
 async def predates_saga(client: Client, later: WorkflowExecutionDescription, saga_id: str) -> bool:
-    """Whether a recovery, a revocation or a residuals workflow ended before the saga's id was used again."""
+    """Whether a recovery, a revocation or a residuals workflow ended before the saga's id was used again.
+
+    Such a workflow belongs to an earlier saga with that id, and says nothing about the present saga.
+    """
     if later.close_time is None or later.id == saga_id:
         return False
     first = await if_found(_first_event(client, saga_id))
@@ -82,23 +110,37 @@ async def describe_workflow(
     """
     handle = client.get_workflow_handle(workflow_id, run_id=run_id)
     run = await if_found(handle.describe())
-    has_committed = run is not None and run.typed_search_attributes.get(SAGA_STATE) in LASTING
-    if not (run and has_committed and run.close_time is None and run.workflow_type == APPLICATION_SAGA):
+    if run is None or not _is_closing_after_commit(run):
         return run
     with suppress(TimeoutError, TemporalError):
         await asyncio.wait_for(handle.result(), _CLOSES_WITHIN)
     return await if_found(handle.describe())
 
 
+def _is_closing_after_commit(run: WorkflowExecutionDescription) -> bool:
+    """Whether an application's saga has answered its client's commit, and its workflow has yet to close."""
+    return run.workflow_type == APPLICATION_SAGA and _state(run) in LASTING and run.close_time is None
+
+
 async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
     """The options for a saga's recovery or revocation: these, with the saga's own ``approver`` and ``heal_for``."""
-    first, own = await if_found(_first_event(client, saga_id)), SagaOptions()
-    if first is None:
-        own = closed.options if (closed := await read_closed(client, saga_id)) else own
-    elif (started := first.workflow_execution_started_event_attributes).workflow_type.name in OWN_WORKFLOWS:
-        start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
-        own = SagaOptions.model_validate(start[0].get("options", {}))
+    own = await _options_of(client, saga_id)
     return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
+
+
+async def _options_of(client: Client, saga_id: str) -> SagaOptions:
+    """The options that a saga was started with, from its history or else its record; the defaults if unknown."""
+    first = await if_found(_first_event(client, saga_id))
+    if first is None:
+        closed = await read_closed(client, saga_id)
+        return closed.options if closed else SagaOptions()
+
+    started = first.workflow_execution_started_event_attributes
+    if started.workflow_type.name not in OWN_WORKFLOWS:
+        # A user's workflow passes its options in its code, not in its input.
+        return SagaOptions()
+    start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
+    return SagaOptions.model_validate(start[0].get("options", {}))
 
 
 class Payloads(NamedTuple):
@@ -116,23 +158,40 @@ async def read_left_out(client: Client, call: StepContext, tool: str, left_out: 
         ApplicationError: No history has them, or not any more. Not retryable.
     """
     cache = _caches.setdefault(client, _StepCache())
+    # The cached histories may be older than the step, so a miss is followed by a fresh read.
     for fresh in (False, True):
         runs = await cache.runs(client, call.saga_id, fresh=fresh)
-        candidates = [step for run in runs for step in run if (step.no, step.tool) == (call.step_no, tool)]
-        args = next(
-            (step.args for step in candidates if step.left_out is None and digest(step.args) == left_out.args), None
-        )
-        results = [kept for step in candidates for kept in (step.result, step.known_part) if kept is not None]
-        result = next((result for result in results if left_out.result == digest(result)), None)
-        if args is not None and (result is not None or left_out.result is None):
-            snapshots = [step.snapshot for step in candidates if step.snapshot is not None]
-            return Payloads(args, result, max(snapshots, key=lambda snapshot: snapshot.has_after, default=None))
+        versions = [step for step in chain.from_iterable(runs) if step.no == call.step_no and step.tool == tool]
+        if (payloads := _payloads_among(versions, left_out)) is not None:
+            return payloads
     raise ApplicationError(
         f"the arguments or the result of {tool} (step {call.step_no}) were too large to carry, and no history of saga "
         f"{call.saga_id} has them: undo the step at its provider, then decide --done-by-hand",
         type="LeftOutAndLost",
         non_retryable=True,
     )
+
+
+def _payloads_among(versions: list[RecordedStep], left_out: LeftOut) -> Payloads | None:
+    """Find a step's payloads among the versions that several runs have of it; None if one that it needs is missing.
+
+    After a reset, another call may have had the step's number. So only payloads with the right digests count.
+    """
+    all_args = [step.args for step in versions if step.left_out is None]
+    args = next((args for args in all_args if digest(args) == left_out.args), None)
+    if args is None:
+        return None
+
+    all_results = [step.result for step in versions if step.result is not None]
+    all_results += [step.known_part for step in versions if step.known_part is not None]
+    result = next((result for result in all_results if digest(result) == left_out.result), None)
+    if result is None and left_out.result is not None:
+        return None
+
+    # The best snapshot is one that also has the object's value after the call.
+    snapshots = [step.snapshot for step in versions if step.snapshot is not None]
+    snapshot = max(snapshots, key=lambda snapshot: snapshot.has_after, default=None)
+    return Payloads(args, result, snapshot)
 
 
 class _StepCache:
@@ -144,6 +203,7 @@ class _StepCache:
 
     async def runs(self, client: Client, saga_id: str, *, fresh: bool) -> list[list[RecordedStep]]:
         """The steps of every run, possibly from the cache; ``fresh`` reads the histories again."""
+        # Undos of one saga that run at the same time share one read.
         async with self._locks.setdefault(saga_id, asyncio.Lock()):
             if fresh or saga_id not in self._runs:
                 self._runs[saga_id] = await _runs(client, saga_id)
@@ -158,16 +218,29 @@ _caches: WeakKeyDictionary[Client, _StepCache] = WeakKeyDictionary()
 
 
 async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
+    """The steps of each run of each of a saga's workflows. The runs of one workflow are listed oldest first."""
     runs: list[list[RecordedStep]] = []
-    for name in workflow_ids_of(saga_id):
-        newest = await describe_workflow(client, name)
-        if newest is None:
-            if name == saga_id and (closed := await read_closed(client, saga_id)):
-                runs.append([*closed.steps])
-            continue
-        for run_id in reversed(dict.fromkeys([newest.run_id, *await _listed_runs(client, name)])):
-            history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
-            runs.append(await recorded_steps(history.events, client.data_converter))
+    for workflow_id in workflow_ids_of(saga_id):
+        newest = await describe_workflow(client, workflow_id)
+        if newest is not None:
+            runs += await _runs_of_workflow(client, workflow_id, newest.run_id)
+        elif workflow_id == saga_id:
+            # Temporal has deleted the saga's own history, so its record takes that place.
+            closed = await read_closed(client, saga_id)
+            if closed is not None:
+                runs.append(list(closed.steps))
+    return runs
+
+
+async def _runs_of_workflow(client: Client, workflow_id: str, newest_run_id: str) -> list[list[RecordedStep]]:
+    """The steps of each run of one workflow, oldest first."""
+    # Temporal's list lags, and may lack the newest run.
+    listed = await _listed_runs(client, workflow_id)
+    newest_first = list(dict.fromkeys([newest_run_id, *listed]))
+    runs: list[list[RecordedStep]] = []
+    for run_id in reversed(newest_first):
+        history = await client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
+        runs.append(await recorded_steps(history.events, client.data_converter))
     return runs
 
 
@@ -185,29 +258,50 @@ async def _listed_runs(client: Client, workflow_id: str) -> list[str]:
 
 
 async def holds_locks(client: Client, workflow_id: str) -> bool:
-    """Whether a workflow, or one that continues it, may still undo a step. Undecided residuals count."""
-    first = await describe_workflow(client, workflow_id)
-    if first and _state(first) in _SETTLED:
+    """Whether a workflow, or one that continues it, may still undo a step. Undecided residuals count.
+
+    A saga that waits for a lock asks this about the holder, and releases the lock if the answer is no.
+    """
+    saga_id = saga_id_of(workflow_id)
+    holder = await describe_workflow(client, workflow_id)
+    if holder is not None and _state(holder) in _FINAL:
         # An earlier saga with the same id may have left residuals.
-        residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id_of(workflow_id)}")
+        residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
         return residuals is not None and residuals.status is WorkflowExecutionStatus.RUNNING
-    if first and first.status is WorkflowExecutionStatus.RUNNING:
+    if holder is not None and holder.status is WorkflowExecutionStatus.RUNNING:
         return True
-    # A workflow starts its successor before it completes, so checking them in this order misses none.
-    saga_id, last = saga_id_of(workflow_id), first
-    for prefix in (RECOVER, RESIDUALS):
-        successor = await describe_workflow(client, f"{prefix}{saga_id}")
-        if successor and not (last and successor.close_time and successor.close_time < last.start_time):
-            last = successor
-    if last is None or _state(last) in _SETTLED:
+
+    last = await _last_successor(client, saga_id, holder)
+    if last is None or _state(last) in _FINAL:
         return False
     if last.status is WorkflowExecutionStatus.RUNNING:
         return True
+    awaits_recovery = last.status in _CUT_OFF or _state(last) in UNFINISHED
+    if not awaits_recovery:
+        return False
     # A saga that was cut off before its first call gets no recovery.
-    return (last.status in _CUT_OFF or _state(last) in UNFINISHED) and bool(await all_steps(client, saga_id))
+    return bool(await all_steps(client, saga_id))
+
+
+async def _last_successor(
+    client: Client, saga_id: str, first: WorkflowExecutionDescription | None
+) -> WorkflowExecutionDescription | None:
+    """The workflow that has last taken a saga over from ``first``: its recovery or residuals, or else ``first``."""
+    last = first
+    # A workflow starts its successor before it completes, so checking them in this order misses none.
+    for prefix in (RECOVER, RESIDUALS):
+        successor = await describe_workflow(client, f"{prefix}{saga_id}")
+        if successor is None:
+            continue
+        closed = successor.close_time
+        is_of_earlier_saga = last is not None and closed is not None and closed < last.start_time
+        if not is_of_earlier_saga:
+            last = successor
+    return last
 
 
 def _state(execution: WorkflowExecutionDescription) -> str | None:
+    """The saga's state as a workflow has last published it; None if it publishes no search attributes."""
     return execution.typed_search_attributes.get(SAGA_STATE)
 
 

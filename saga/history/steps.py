@@ -1,8 +1,20 @@
-"""Reads a saga's steps from Temporal's history, which is the only ledger."""
+"""Reads a saga's steps from Temporal's history, which is the only ledger.
+
+A workflow that was terminated runs no more code, but its history shows each activity that it has scheduled. That is
+enough to recover the saga, and to show it without a worker::
+
+    scheduled   step:1         step 1 is unknown: it may have had its effect
+    completed   step:1         step 1 is done, with this result
+    scheduled   step:2         step 2 is unknown
+    timed out   step:2         it stays unknown
+    scheduled   step:2:undo    its compensation is pending
+
+So the functions here mirror what ``saga/execution`` records in a live saga.
+"""
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from pydantic import Field
 from temporalio.api.common.v1 import Payloads
@@ -102,7 +114,7 @@ class RecordedStep(Frozen):
 
     @property
     def verified(self) -> bool:
-        """Whether it is undone, and its probe no longer finds the effect."""
+        """Whether the step is undone, and its probe no longer finds the effect."""
         return self.evidence == "verified" and self.compensation in {Compensation.DONE, Compensation.NOOP}
 
 
@@ -113,43 +125,99 @@ async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverte
         events: The run's complete history.
         converter: The workers' data converter, including the codec.
     """
-    steps: dict[int, RecordedStep] = {}
-    calls: dict[int, tuple[int, Scheduled]] = {}
-    undos: dict[int, StepContext] = {}
-    probes: dict[int, int] = {}
+    reader = _RunReader(converter)
     for event in events:
+        await reader.read(event)
+    return [reader.steps[no] for no in sorted(reader.steps)]
+
+
+class _ScheduledCall(NamedTuple):
+    """The activity of a forward call."""
+
+    step_no: int
+    task: Scheduled
+
+
+class _RunReader:
+    """Builds up the steps of one run, event by event.
+
+    The event that ends an activity names only the event that has scheduled it. So the reader keeps each call, undo and
+    probe under the id of that event.
+    """
+
+    def __init__(self, converter: DataConverter) -> None:
+        self.steps: dict[int, RecordedStep] = {}
+        self._converter = converter
+        self._calls: dict[int, _ScheduledCall] = {}
+        self._undos: dict[int, StepContext] = {}
+        self._probed_step_nos: dict[int, int] = {}
+
+    async def read(self, event: HistoryEvent) -> None:
+        """Apply the next event to the step that it concerns, if any."""
         when = event.event_time.ToDatetime(UTC)
-        await _add_completion(steps, event, converter, when)
-        if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
-            task = event.activity_task_scheduled_event_attributes
-            step = STEP_ID.match(task.activity_id)
-            if step is None:
-                if task.activity_type.name in {f"{known.tool}{_PROBE}" for known in steps.values()}:
-                    probes[event.event_id] = (await decode(converter, task.input, StepInput)).call.step_no
-                continue
-            if step["undo"]:
-                given = await decode(converter, task.input, UndoInput)
-                steps[given.call.step_no] = undone = _start_undo(steps, given, when)
-                if undone.known_part is not None and _has_result(given):
-                    # This undo covers only the known part of the effect; the rest may remain.
-                    steps[undone.no] = _change(undone, compensation=Compensation.NONE)
-                else:
-                    undos[event.event_id] = given.call
-            else:
-                calls[event.event_id] = int(step["no"]), task
-                steps[int(step["no"])] = await _start_forward(task, converter, when)
-            continue
-        closed = scheduled_event_id(event)
-        probed = steps.get(probes.get(closed, 0))
-        if probed is not None:
-            steps[probed.no] = await _close_probe(probed, event, converter, when)
-        if closed in calls:
-            no, task = calls[closed]
-            steps[no] = await _close_forward(steps[no], task, event, converter, when)
-        if closed in undos:
-            undo = undos[closed]
-            steps[undo.step_no] = await _close_undo(steps[undo.step_no], undo, event, converter, when)
-    return [steps[no] for no in sorted(steps)]
+        if (delivery := await delivery_in(event, self._converter)) is not None:
+            self._read_completion(delivery, when)
+        elif event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
+            await self._read_scheduled(event, when)
+        else:
+            await self._read_end(event, when)
+
+    async def _read_scheduled(self, event: HistoryEvent, when: datetime) -> None:
+        """Note the start of a call, an undo or a probe. Calls and undos have ids like ``step:2:undo``; probes don't."""
+        task = event.activity_task_scheduled_event_attributes
+        step_id = STEP_ID.match(task.activity_id)
+        if step_id is None:
+            if self._is_probe(task):
+                given = await decode(self._converter, task.input, StepInput)
+                self._probed_step_nos[event.event_id] = given.call.step_no
+        elif step_id["undo"]:
+            self._read_undo(event.event_id, await decode(self._converter, task.input, UndoInput), when)
+        else:
+            no = int(step_id["no"])
+            self._calls[event.event_id] = _ScheduledCall(no, task)
+            self.steps[no] = await _start_forward(task, self._converter, when)
+
+    def _is_probe(self, task: Scheduled) -> bool:
+        return any(task.activity_type.name == f"{step.tool}{_PROBE}" for step in self.steps.values())
+
+    def _read_undo(self, event_id: int, given: UndoInput, when: datetime) -> None:
+        """Note the start of an undo. One that covers only the known part of a failed call does not undo its step."""
+        step = _start_undo(self.steps, given, when)
+        if step.known_part is not None and _has_result(given):
+            # The rest of the effect may remain, and gets an undo without a result later.
+            step = _change(step, compensation=Compensation.NONE)
+        else:
+            self._undos[event_id] = given.call
+        self.steps[step.no] = step
+
+    async def _read_end(self, event: HistoryEvent, when: datetime) -> None:
+        """If an event ends a call, an undo or a probe, apply its result to its step."""
+        scheduled = scheduled_event_id(event)
+        if scheduled in self._calls:
+            no, task = self._calls[scheduled]
+            self.steps[no] = await _close_forward(self.steps[no], task, event, self._converter, when)
+        elif scheduled in self._undos:
+            undo = self._undos[scheduled]
+            no = undo.step_no
+            self.steps[no] = await _close_undo(self.steps[no], undo, event, self._converter, when)
+        elif scheduled in self._probed_step_nos:
+            no = self._probed_step_nos[scheduled]
+            # A workflow that only undoes may probe a step before it has begun that step's undo.
+            if no in self.steps:
+                self.steps[no] = await _close_probe(self.steps[no], event, self._converter, when)
+
+    def _read_completion(self, delivery: Delivery, when: datetime) -> None:
+        """Apply the end of a pending call or undo that a webhook or an operator has reported."""
+        completion = delivery.completion
+        step = self.steps.get(step_of(completion).step_no)
+        if step is None:
+            return
+        if completion.undo:
+            compensation = Compensation.FAILED if completion.failure else Compensation.DONE
+            step = _change(step, compensation=compensation, message=completion.failure, pending=None, undo_ended=when)
+        else:
+            step = _finished(step, delivery.result, completion.failure, when)
+        self.steps[step.no] = step
 
 
 def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
@@ -157,49 +225,65 @@ def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
 
     If runs disagree on a step, the more certain outcome and compensation win.
     """
+    # After a reset, one number may have been given to calls of two tools, so a step's name has both.
     steps: dict[tuple[int, str], RecordedStep] = {}
-    began: dict[tuple[int, str], tuple[int, int]] = {}
-    for run_no, step in ((run_no, step) for run_no, run in enumerate(runs) for step in run):
-        if step.undo_no is not None:
-            # A retry keeps the place of the undo that failed.
-            began.setdefault((step.no, step.tool), (run_no, step.undo_no))
-        known = steps.get((step.no, step.tool))
-        steps[step.no, step.tool] = step if known is None else _merge(known, step)
-    # Each run numbers its undos from 1.
-    for undo_no, name in enumerate(sorted(began, key=began.__getitem__), start=1):
+    # A step's first undo, as the number of its run and its number in that run.
+    first_undos: dict[tuple[int, str], tuple[int, int]] = {}
+    for run_no, run in enumerate(runs):
+        for step in run:
+            name = (step.no, step.tool)
+            if step.undo_no is not None:
+                # A retry keeps the place of the undo that failed.
+                first_undos.setdefault(name, (run_no, step.undo_no))
+            steps[name] = _merge(steps[name], step) if name in steps else step
+
+    # Each run numbers its undos from 1, so they are numbered again across all runs.
+    in_order_of_undos = sorted(first_undos, key=lambda name: first_undos[name])
+    for undo_no, name in enumerate(in_order_of_undos, start=1):
         steps[name] = _change(steps[name], undo_no=undo_no)
-    return sorted(steps.values(), key=lambda step: (step.no, step.tool))
-
-
-_BY_CERTAINTY = (Outcome.REFUSED, Outcome.UNKNOWN, Outcome.DONE)
+    return [steps[name] for name in sorted(steps)]
 
 
 def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
-    # After a reset, one run may have made the call that was refused in the other.
-    forward = max(known, other, key=lambda step: (_BY_CERTAINTY.index(step.outcome), step.left_out is None))
+    """Combine two runs' versions of a step: the call from the run that knows more of it, and likewise the undo."""
+    forward = max(known, other, key=_call_certainty)
     undo = max(known, other, key=_undo_certainty)
+    start_times = [step.started for step in (known, other) if step.started is not None]
+    # Once an undo has begun, only that undo can be pending.
+    pending = forward.pending if undo.compensation is Compensation.NONE else undo.pending
     return _change(
         forward,
         stray_attempt=known.stray_attempt or other.stray_attempt,
         partly_done=known.partly_done or other.partly_done,
-        started=min(filter(None, (known.started, other.started)), default=None),
+        started=min(start_times, default=None),
         compensation=undo.compensation,
         evidence=undo.evidence,
         check=undo.check,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
-        pending=(forward if undo.compensation is Compensation.NONE else undo).pending,
+        pending=pending,
     )
+
+
+def _call_certainty(step: RecordedStep) -> tuple[int, bool]:
+    """Return a sort key that ranks calls by their evidence of an effect, then by whether they have their payloads.
+
+    "Refused" ranks lowest: after a reset, one run may have made the call that was refused in the other.
+    """
+    order = (Outcome.REFUSED, Outcome.UNKNOWN, Outcome.DONE)
+    return order.index(step.outcome), step.left_out is None
 
 
 def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
     """Return a sort key that ranks undos by certainty, then by end time: a repeated undo replaces the earlier one."""
     order = (Compensation.NONE, Compensation.PENDING, Compensation.FAILED, Compensation.NOOP, Compensation.DONE)
-    return order.index(step.compensation), step.undo_ended.timestamp() if step.undo_ended else 0.0
+    ended = step.undo_ended.timestamp() if step.undo_ended else 0.0
+    return order.index(step.compensation), ended
 
 
 def scheduled_event_id(event: HistoryEvent) -> int:
     """The id of the event that scheduled the activity that this event closes; 0, which no event has, for others."""
+    # In protobuf, the attributes of the other kinds of events are empty, so at most one of these is not 0.
     return (
         event.activity_task_completed_event_attributes.scheduled_event_id
         or event.activity_task_failed_event_attributes.scheduled_event_id
@@ -209,6 +293,7 @@ def scheduled_event_id(event: HistoryEvent) -> int:
 
 
 async def _start_forward(task: Scheduled, converter: DataConverter, when: datetime) -> RecordedStep:
+    """The step of a call that was just scheduled. Until a later event says more, it may have had its effect."""
     given = await decode(converter, task.input, StepInput)
     return RecordedStep(
         tool=task.activity_type.name,
@@ -221,66 +306,95 @@ async def _start_forward(task: Scheduled, converter: DataConverter, when: dateti
 
 
 def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
-    step = steps.get(given.call.step_no)
-    if step is None:
-        # This workflow only undoes: a recovery, a revocation, or an operator's decision.
-        step = RecordedStep(
-            tool=given.tool,
-            call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
-            args=given.args,
-            outcome=Outcome.DONE if _has_result(given) else Outcome.UNKNOWN,
-            result=given.result,
-            snapshot=given.snapshot,
-            started=when,
-            left_out=given.left_out,
-            stray_attempt=not _has_result(given),
-        )
+    """Return the step of an undo that was just scheduled, with that undo under way."""
+    step = steps.get(given.call.step_no) or _step_from_undo(given, when)
     step = _change(step, check=given.check)
     if given.check is not None and given.check.is_last:
+        # The last check begins after the time in which a request can arrive.
         step = _change(step, stray_attempt=False)
     if step.outcome is Outcome.REFUSED and step.call.reference:
+        # The executor undoes a pending call that has failed, as a precaution, and counts it as unknown for that.
         step = _change(step, outcome=Outcome.UNKNOWN)
     if given.call.undo_reference is None:
+        # This is no poll of a pending undo, so the saga no longer waits for what was pending.
         step = _change(step, pending=None)
-    undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
+
+    undo_no = step.undo_no
+    if not undo_no:
+        undo_no = 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
     return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
 
 
+def _step_from_undo(given: UndoInput, when: datetime) -> RecordedStep:
+    """Rebuild a step from its undo's input, in a workflow that only undoes: a recovery, revocation or residuals."""
+    has_answered = _has_result(given)
+    return RecordedStep(
+        tool=given.tool,
+        call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
+        args=given.args,
+        outcome=Outcome.DONE if has_answered else Outcome.UNKNOWN,
+        result=given.result,
+        snapshot=given.snapshot,
+        started=when,
+        left_out=given.left_out,
+        stray_attempt=not has_answered,
+    )
+
+
 def _has_result(given: UndoInput) -> bool:
-    return given.result is not None or (given.left_out is not None and given.left_out.result is not None)
+    """Whether an undo has the call's result, or the digest of a result that was too large to carry."""
+    if given.result is not None:
+        return True
+    return given.left_out is not None and given.left_out.result is not None
 
 
 async def _close_forward(
     step: RecordedStep, task: Scheduled, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
-    timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
-    if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START and task.retry_policy.maximum_attempts == 1:
+    """Return a step with the outcome that the end of its call's activity shows. After a timeout, it stays unknown."""
+    # With several attempts, a process may have taken an earlier one.
+    if _was_not_taken(event) and task.retry_policy.maximum_attempts == 1:
         return _change(step, outcome=Outcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
+
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
-        payloads = event.activity_task_completed_event_attributes.result
-        output = await decode(converter, payloads, StepOutput)
-        step = _change(step, stray_attempt=output.attempt > 1)
-        if output.pending is not None:
-            return _awaiting(step, output.pending, when)
-        step = _change(step, outcome=Outcome.DONE, result=output.result, ended=when)
-        step = _change(step, snapshot=output.snapshot or step.snapshot)
-        if (failed := output.failure) is not None:
-            step = _change(step, outcome=failed.outcome, partly_done=failed.partly_done, message=failed.message)
-            if failed.kind is CauseKind.UNKNOWN:
-                step = _change(step, result=None, known_part=output.result, stray_attempt=True)
-        return step
+        output = await decode(converter, event.activity_task_completed_event_attributes.result, StepOutput)
+        return _answered(step, output, when)
+
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
-        refused = failure.application_failure_info.type == REFUSED
-        outcome = Outcome.REFUSED if refused else Outcome.UNKNOWN
+        is_refused = failure.application_failure_info.type == REFUSED
         return _change(
             step,
-            outcome=outcome,
-            stray_attempt=not refused,
+            outcome=Outcome.REFUSED if is_refused else Outcome.UNKNOWN,
+            stray_attempt=not is_refused,
             ended=when,
             message=truncated(await failure_message(converter, failure)),
         )
     return _change(step, ended=when, message="timed out or cancelled")
+
+
+def _was_not_taken(event: HistoryEvent) -> bool:
+    """Whether an event says that an activity has timed out on its queue, because no worker took it."""
+    timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
+    return timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
+
+
+def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
+    """Return a step with its call's answer: a result, a failure, or that the call is pending."""
+    step = _change(step, stray_attempt=output.attempt > 1)
+    if output.pending is not None:
+        return _awaiting(step, output.pending, when)
+
+    step = _change(step, result=output.result, snapshot=output.snapshot or step.snapshot, ended=when)
+    failure = output.failure
+    if failure is None:
+        return _change(step, outcome=Outcome.DONE)
+
+    step = _change(step, outcome=failure.outcome, partly_done=failure.partly_done, message=failure.message)
+    if failure.kind is CauseKind.UNKNOWN:
+        # The result names only a part of what the call may have done, so the call counts as unanswered.
+        step = _change(step, result=None, known_part=output.result, stray_attempt=True)
+    return step
 
 
 async def _close_probe(
@@ -301,6 +415,7 @@ async def _close_probe(
 
 
 def _awaiting(step: RecordedStep, pending: Pending, when: datetime) -> RecordedStep:
+    """Return a step whose call is pending at its provider, or still is."""
     call = step.call.model_copy(update={"reference": pending.reference})
     return _change(step, call=call, pending=pending.of_step(step.tool, call, when, step.pending))
 
@@ -309,55 +424,56 @@ def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when:
     """Return a pending step updated with its final result or failure; unchanged if there is neither."""
     if result is None and not failure:
         return step
-    failed = Outcome.UNKNOWN if step.stray_attempt else Outcome.REFUSED
-    outcome = failed if result is None else Outcome.DONE
-    return _change(step, outcome=outcome, result=result, message=failure, pending=None, ended=when)
-
-
-async def _add_completion(
-    steps: dict[int, RecordedStep], event: HistoryEvent, converter: DataConverter, when: datetime
-) -> None:
-    if (delivery := await delivery_in(event, converter)) is None or step_of(delivery.completion).step_no not in steps:
-        return
-    completion = delivery.completion
-    step = steps[step_of(completion).step_no]
-    if completion.undo:
-        state = Compensation.FAILED if completion.failure else Compensation.DONE
-        steps[step.no] = _change(step, compensation=state, message=completion.failure, pending=None, undo_ended=when)
+    if result is not None:
+        outcome = Outcome.DONE
+    elif step.stray_attempt:
+        # This request has failed, but that of an earlier attempt may still take effect.
+        outcome = Outcome.UNKNOWN
     else:
-        steps[step.no] = _finished(step, delivery.result, completion.failure, when)
+        outcome = Outcome.REFUSED
+    return _change(step, outcome=outcome, result=result, message=failure, pending=None, ended=when)
 
 
 async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery | None:
     """Return the final completion (``done`` or ``failed``) that this event accepted as an update, if any."""
     update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
-    delivery = await decode(converter, update.args, Delivery) if update.name == COMPLETE else None
-    return delivery if delivery and delivery.completion.status != "changed" else None
+    if update.name != COMPLETE:
+        return None
+    delivery = await decode(converter, update.args, Delivery)
+    is_hint = delivery.completion.status == "changed"
+    return None if is_hint else delivery
 
 
 async def _close_undo(
     step: RecordedStep, undo: StepContext, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
-    timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
-    if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
-        # The calling process is gone, and another one gets the undo.
+    """Return a step with the compensation that the end of its undo's activity shows."""
+    if _was_not_taken(event):
+        # The calling process is gone, and another process gets the undo.
         return step
+
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
-        failed = event.activity_task_failed_event_attributes.failure
-        message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
-        final = failed.application_failure_info.non_retryable
-        compensation = Compensation.FAILED if final else Compensation.PENDING
+        # After a timeout or a cancel, this failure is empty.
+        failure = event.activity_task_failed_event_attributes.failure
+        message = "timed out or cancelled"
+        if failure.message:
+            message = truncated(await failure_message(converter, failure))
+        is_final = failure.application_failure_info.non_retryable
+        compensation = Compensation.FAILED if is_final else Compensation.PENDING
         return _change(step, compensation=compensation, undo_ended=when, message=message)
+
     undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     if undone.pending is not None:
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
-    effective = undone.effective or (step.check is not None and step.check.was_undone)
-    compensation = Compensation.DONE if effective else Compensation.NOOP
+    # A check that finds nothing must not hide that an earlier undo has removed an effect.
+    was_undone_before = step.check is not None and step.check.was_undone
+    compensation = Compensation.DONE if undone.effective or was_undone_before else Compensation.NOOP
     return _change(step, compensation=compensation, evidence=undone.evidence, undo_ended=when, pending=None)
 
 
 async def failure_message(converter: DataConverter, failure: Failure) -> str:
     """A failure's message, decrypted if failures are encrypted."""
+    # Decoding changes a failure in place, and this one belongs to the history.
     decoded = Failure()
     decoded.CopyFrom(failure)
     error = await converter.decode_failure(decoded)
