@@ -29,11 +29,14 @@ from countermand.saga.model.errors import Overloaded
 MOST_WAITING = 10_000
 """How many runs may wait in one queue. This bounds the memory that they take."""
 
-_FEWEST_PLACES, _FIRST_PLACES, _MOST_PLACES = 2, 8, 500
+_FEWEST_PLACES = 2
+_FIRST_PLACES = 8
+_MOST_PLACES = 500
 _SHRINKS_TO = 0.8
 
-_IN_TIME = (0.25, 2.0)
-"""A request is in time within three times the latency of the fastest one, but within these seconds in any case."""
+_ALWAYS_IN_TIME = 0.25
+_NEVER_IN_TIME = 2.0
+"""Between these seconds, a request is in time if it takes at most three times as long as the fastest one."""
 
 _LONGEST_STAY = 5.0
 """Seconds after which a request loses its place, so that a saga which does not answer can't keep others waiting."""
@@ -64,7 +67,7 @@ class Meters:
 
     @contextmanager
     def waiting_in(self, queue: Queue) -> Generator[None]:
-        """Measure a wait."""
+        """Count the body as waiting in a queue, and record how long it takes."""
         began = _now()
         self._add(queue, 1)
         try:
@@ -84,7 +87,7 @@ class Admission:
 
     Attributes:
         patience: How long a new saga may wait.
-        meters: Its metrics. Replace them only before the first request.
+        meters: The metrics of the process's queues. Replace them only before the first request.
     """
 
     def __init__(self, patience: timedelta) -> None:
@@ -92,15 +95,19 @@ class Admission:
         self.meters = Meters(MetricMeter.noop)
         self._limit = float(_FIRST_PLACES)
         self._taken = 0
+        # The requests that wait: those of open sagas, and those that would begin one. A result grants a place.
         self._open = deque[asyncio.Future[None]]()
         self._new = deque[asyncio.Future[None]]()
         self._fastest = math.inf
-        # When a request was last accepted, and when the limit has last shrunk.
-        self._accepted_at = self._shrunk_at = -math.inf
+        self._accepted_at = -math.inf
+        self._shrunk_at = -math.inf
 
     @property
     def is_congested(self) -> bool:
-        """Whether Temporal is known to be up, but has more requests than it takes in time."""
+        """Whether Temporal is known to be up, but has more requests than it takes in time.
+
+        A recently accepted request shows the first. Waiting requests, or a limit that has just shrunk, show the second.
+        """
         since_accepted = _now() - self._accepted_at
         if self._open or self._new:
             return since_accepted < _RECENT_IN_BURST
@@ -133,12 +140,14 @@ class Admission:
         return Place(self)
 
     async def _wait_in(self, queue: deque[asyncio.Future[None]], at_most: float | None = None) -> None:
+        """Wait until ``free`` grants a place. Raises ``Overloaded`` after ``at_most`` seconds."""
         turn = asyncio.get_running_loop().create_future()
         queue.append(turn)
         try:
             await asyncio.wait([turn], timeout=at_most)
         except asyncio.CancelledError:
             if turn.done():
+                # The place was granted just as we were cancelled, so it goes to the next in line.
                 self.free()
             raise
         finally:
@@ -153,9 +162,12 @@ class Admission:
         return Overloaded(why)
 
     def free(self) -> None:
-        """Give up a place, and pass all that are free to those who wait."""
+        """Give up a place, and grant all free places to waiting requests. Those of open sagas come first."""
         self._taken -= 1
-        while self._taken < int(self._limit) and (queue := self._open or self._new):
+        while self._taken < int(self._limit):
+            queue = self._open or self._new
+            if not queue:
+                return
             self._taken += 1
             queue.popleft().set_result(None)
 
@@ -163,25 +175,34 @@ class Admission:
         """Adapt the limit to a request that was sent at this time, and is accepted now or has lost its place."""
         latency = _now() - sent
         if is_accepted:
-            self._accepted_at = _now()
-            # With the fewest places, the latency is not this process's doing.
-            self._fastest = latency if self._limit == _FEWEST_PLACES else min(self._fastest, latency)
-        least, most = _IN_TIME
-        if latency <= min(max(3 * self._fastest, least), most):
-            is_used_up = self._taken >= int(self._limit)
-            self._limit = min(self._limit + is_used_up / self._limit, _MOST_PLACES)
+            self._note_accepted(latency)
+
+        in_time = min(max(3 * self._fastest, _ALWAYS_IN_TIME), _NEVER_IN_TIME)
+        if latency <= in_time:
+            # The limit grows by one place for each full round of requests. A limit that is not reached is not tested.
+            if self._taken >= int(self._limit):
+                self._limit = min(self._limit + 1 / self._limit, _MOST_PLACES)
         elif sent > self._shrunk_at:
             # Earlier requests were sent under the old limit, and say nothing about the new one.
             self._limit = max(self._limit * _SHRINKS_TO, _FEWEST_PLACES)
             self._shrunk_at = _now()
         self.meters.places.set(int(self._limit))
 
+    def _note_accepted(self, latency: float) -> None:
+        """Record that Temporal is up, and update the latency against which requests are measured."""
+        self._accepted_at = _now()
+        if self._limit == _FEWEST_PLACES:
+            # With the fewest places, this process can't be the cause of the latency. So it is the new normal.
+            self._fastest = latency
+        else:
+            self._fastest = min(self._fastest, latency)
+
 
 class Place:
     """The right to send one request.
 
     Attributes:
-        is_unused: Whether it is held, and no request has been sent from it.
+        is_unused: Whether the place is held, and no request has been sent from it.
     """
 
     def __init__(self, admission: Admission) -> None:
@@ -210,6 +231,7 @@ class Place:
             self._admission.free()
 
     def _expire(self, sent: float) -> None:
+        """Take the place from a request that is still not accepted. The request itself continues."""
         self._admission.adapt(sent, is_accepted=False)
         self.leave()
 

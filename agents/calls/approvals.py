@@ -26,7 +26,7 @@ from langgraph.types import Command, Interrupt
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.langgraph_internals import names_interrupts, new_interrupt
-from countermand.agents.calls.positions import CALLED, Position
+from countermand.agents.calls.positions import CALLED, Position, first_difference
 from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Frozen, JsonObject
@@ -92,7 +92,8 @@ class Question(Frozen):
     @property
     def interrupt_id(self) -> str:
         """The id of its interrupt, with the 32 hexadecimal digits that LangGraph expects."""
-        return (_ID_PREFIX + hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest())[:_ID_LENGTH]
+        digits = hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest()
+        return (_ID_PREFIX + digits)[:_ID_LENGTH]
 
 
 class Answer(Frozen):
@@ -110,10 +111,10 @@ class SpokenQuestion:
     raised_at: list[Position] = field(default_factory=list[Position])
 
     def raise_at(self, position: Position) -> tuple[Interrupt, ...]:
-        """The interrupts with which a call pauses its task.
+        """The interrupts with which a call at this position pauses its task: the question, or none.
 
-        A graph collects the interrupts of all its tasks, so only one of them may have the question. A task passes on
-        only one of the errors within it, so each of these must have the question.
+        A graph lists the interrupts of all its parallel tasks, so only the first of those may have the question. But
+        within one task, only one of several errors gets out, so each call of that task must have the question.
         """
         if any(_are_in_parallel_tasks(position, earlier) for earlier in self.raised_at):
             return ()
@@ -123,10 +124,11 @@ class SpokenQuestion:
 
 def _are_in_parallel_tasks(one: Position, other: Position) -> bool:
     """Whether two positions first differ in their tasks within one graph. A ``@task`` counts as part of its caller."""
-    for own, theirs in zip(one, other, strict=False):
-        if own != theirs:
-            return own.graph == theirs.graph != CALLED
-    return False
+    apart = first_difference(one, other)
+    if apart is None:
+        return False
+    own, theirs = apart
+    return own.graph == theirs.graph and own.graph != CALLED
 
 
 def is_approval(interrupt: Interrupt) -> bool:
@@ -164,10 +166,12 @@ def interrupt_in_words(approval: ApprovalRequest) -> Interrupt:
 
 
 def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
-    """Name the interrupt that a command answers, if the command does not.
+    """Turn ``Command(resume=answer)`` into ``Command(resume={interrupt.id: answer})``.
+
+    Without the id, LangGraph would give the answer to whichever ``interrupt()`` comes next.
 
     Raises:
-        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any of them; or none.
+        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any; or none is.
     """
     if command.resume is None or names_interrupts(command):
         return command
@@ -187,20 +191,28 @@ def decisions_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> dict[
     Raises:
         ValidationError: An answer is not a ``Response``, or a text for a question in words.
     """
-    given = cast("dict[str, object]", command.resume) if names_interrupts(command) else {}
+    if not names_interrupts(command):
+        return {}
+    answers = cast("dict[str, object]", command.resume)
     decisions: dict[str, Verdict | Edit] = {}
-    for interrupt in filter(is_approval, pending):
-        if interrupt.id not in given:
+    for interrupt in pending:
+        if not is_approval(interrupt) or interrupt.id not in answers:
             continue
-        answer = given[interrupt.id]
-        if not (is_in_words(interrupt) and isinstance(answer, str)):
-            (decisions[interrupt.id],) = Response.model_validate(answer).decisions
-        elif verdict := _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold()):
-            decisions[interrupt.id] = Verdict(type=verdict)
+        if decision := _as_decision(answers[interrupt.id], interrupt):
+            decisions[interrupt.id] = decision
     return decisions
 
 
+def _as_decision(answer: object, interrupt: Interrupt) -> Verdict | Edit | None:
+    """Read the answer to an approval. A text that is not a plain yes or no decides nothing, so the call asks again."""
+    if is_in_words(interrupt) and isinstance(answer, str):
+        verdict = _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold())
+        return Verdict(type=verdict) if verdict else None
+    return Response.model_validate(answer).decisions[0]
+
+
 def _describe(approval: ApprovalRequest) -> str:
+    """The text that a reviewer sees with a structured approval."""
     sentences = [f"Approval {approval.id} ({approval.rule}).", *_warnings(approval)]
     if approval.requester:
         sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")

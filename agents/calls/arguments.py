@@ -1,4 +1,12 @@
-"""What a call is made with: the arguments that its saga records, and the state of the graph that its tool reads."""
+"""What a call is made with: the arguments that its saga records, and the state of the graph that its tool reads.
+
+LangChain passes a tool both the arguments that were *chosen*, by a model or by code, and *injected* ones::
+
+    def book(hotel: str, cart: Annotated[dict, InjectedState("cart")])
+
+The saga records ``hotel``, for the undo, and the memo recognizes a repeat by it. Of ``cart`` the memo keeps a digest,
+so that a call with the same hotel and another cart does not silently get the earlier call's result.
+"""
 
 import inspect
 import json
@@ -13,13 +21,9 @@ from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.calls.approvals import (
-    Edit,
-)
+from countermand.agents.calls.approvals import Edit
 from countermand.saga.audit.entries import digest
-from countermand.saga.model.errors import (
-    PolicyRefused,
-)
+from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.sizes import json_bytes, over_limit
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
@@ -35,15 +39,19 @@ def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Json
     """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
     tool = invocation.tool.declaration
     given = invocation.chosen
-    # LangChain validates arguments only against a pydantic model, not against a JSON schema.
+    # LangChain has validated the arguments only against a pydantic model, not against a JSON schema.
     has_json_schema = issubclass(tool.args, RootModel)
     if invocation.tool.definition.on_worker or has_json_schema:
-        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given), dry_run=dry_run)
+        args = parse_arguments(tool.args, to_jsonable_python(given), dry_run=dry_run)
     else:
-        known = tool.args.model_fields
-        args = tool.args.model_construct(
-            **{name: given[name] for name in known if name in given and given[name] is not known[name].default}
-        )
+        # LangChain has filled in the defaults. They are left out, so that they don't count as given.
+        values = {
+            name: given[name]
+            for name, field in tool.args.model_fields.items()
+            if name in given and given[name] is not field.default
+        }
+        args = tool.args.model_construct(**values)
+
     recorded = stored_arguments(args)
     if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
         raise PolicyRefused("schema", why)
@@ -52,12 +60,11 @@ def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Json
 
 def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
     """The arguments that differ from their defaults: a call is the same whether it passes a default or omits it."""
-    optional = {name: field for name, field in tool.args.model_fields.items() if not field.is_required()}
-    defaults = {
-        name: to_jsonable_python(field.default, fallback=str, bytes_mode="base64")
-        for name, field in optional.items()
-        if not field.default_factory
-    }
+    defaults: JsonObject = {}
+    for name, field in tool.args.model_fields.items():
+        has_fixed_default = not field.is_required() and not field.default_factory
+        if has_fixed_default:
+            defaults[name] = to_jsonable_python(field.default, fallback=str, bytes_mode="base64")
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 
@@ -75,26 +82,42 @@ def mismatched_names(tool: AnyTool, given: AbstractSet[str]) -> frozenset[str]:
 
 def state_read_by(invocation: Invocation) -> dict[str, str]:
     """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
-    values: dict[str, object] = {}
-    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
-    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
-    for name, value in invocation.arguments.items():
-        annotated = get_args(parameters[name].annotation) if name in parameters else ()
-        for mark in (*annotated, *(schema[name].metadata if name in schema else ()), value):
-            state: Any = cast("Any", mark).state if isinstance(mark, ToolRuntime) else value
-            if isinstance(mark, InjectedState) and mark.field:
-                values[mark.field] = value
-            elif mark is InjectedState or isinstance(mark, InjectedState | ToolRuntime):
-                values |= cast("Any", state) if isinstance(state, Mapping) else getattr(state, "__dict__", {})
+    values = _injected_state(invocation)
     digests: dict[str, str] = {}
     for name in values.keys() - _CHANGES_IN_A_REPEAT:
-        with suppress(TypeError, ValueError, RuntimeError):  # It is no data, but a connection or the like.
+        with suppress(TypeError, ValueError, RuntimeError):  # The value is not data, but a connection or the like.
             digests[str(name)] = digest(json.dumps(_as_data(values[name]), sort_keys=True))[-8:]
     return digests
 
 
+def _injected_state(invocation: Invocation) -> dict[str, object]:
+    """The fields of the graph's state that are among a call's arguments, by their names in the state."""
+    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
+    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
+    state: dict[str, object] = {}
+    for name, value in invocation.arguments.items():
+        # An argument may be marked in the function's signature or in the tool's schema. A ``ToolRuntime`` has no mark.
+        in_signature = get_args(parameters[name].annotation) if name in parameters else ()
+        in_schema = schema[name].metadata if name in schema else ()
+        for mark in (*in_signature, *in_schema, value):
+            if isinstance(mark, ToolRuntime):
+                state.update(_fields_of(cast("Any", mark).state))
+            elif isinstance(mark, InjectedState) and mark.field:
+                state[mark.field] = value
+            elif mark is InjectedState or isinstance(mark, InjectedState):
+                state.update(_fields_of(value))
+    return state
+
+
+def _fields_of(state: object) -> Mapping[str, object]:
+    """The fields of a whole state, which is a dict, a dataclass or a pydantic model."""
+    if isinstance(state, Mapping):
+        return cast("Mapping[str, object]", state)
+    return getattr(state, "__dict__", {})
+
+
 def _as_data(value: Any) -> object:  # noqa: ANN401 - whatever a state holds
-    """A value as JSON that is the same in every process, although the order within a set is not."""
+    """Convert a value to JSON that is the same in every process. So a set, whose order differs, is sorted."""
     if isinstance(value, Iterator):
         raise TypeError("reading it would use it up")
     if is_dataclass(value) and not isinstance(value, type):

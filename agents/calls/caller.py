@@ -44,7 +44,11 @@ class Job(Generic[T]):
     Cancelling ``outcome`` withdraws the job, unless it has begun.
 
     Attributes:
-        threads: The pool of that thread; by default that of the caller's loop.
+        run: The function.
+        arun: Its async form.
+        outcome: Its result or its exception.
+        started: Done once the function has begun.
+        threads: The pool in which an async caller calls ``run``; by default that of the caller's loop.
     """
 
     run: Callable[[], T]
@@ -54,7 +58,7 @@ class Job(Generic[T]):
     threads: Executor | None = None
 
     def do(self) -> None:
-        """Run the job in this thread, and set its outcome."""
+        """Run the job in this thread, and set its outcome, unless the job was withdrawn."""
         if self.outcome.set_running_or_notify_cancel():
             with self._running():
                 self.outcome.set_result(self.run())
@@ -70,12 +74,14 @@ class Job(Generic[T]):
 
     @contextmanager
     def _running(self) -> Generator[None]:
+        """Mark the job as started, and make an exception of the body its outcome."""
         self.started.set_result(None)
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the coroutine that waits for the job gets it
             self.outcome.set_exception(error)
         except BaseException:
+            # A cancellation or a Ctrl-C is meant for the caller. The coroutine only learns that its caller is gone.
             self.outcome.set_exception(CallerLeft())
             raise
 
@@ -91,8 +97,9 @@ class Caller(ABC):
     """The thread or task that waits for a coroutine. The coroutine continues even if its caller has ``left``.
 
     Attributes:
-        loop: The event loop on which it runs, if any.
-        continues_after_leaving: Set by a coroutine whose further calls must be made even if their caller has left.
+        loop: The event loop on which the caller runs, if any.
+        left: Whether the caller has stopped waiting, as after a cancellation.
+        continues_after_leaving: Set by a coroutine whose further jobs must be done even if the caller has left.
     """
 
     def __init__(self) -> None:
@@ -107,10 +114,9 @@ class Caller(ABC):
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run ``sync`` in a sync caller, or ``asynchronous`` in an async one. Raises ``CallerLeft``."""
-        job = Job(partial(sync, *args, **kwargs), asynchronous and partial(asynchronous, *args, **kwargs))
+        job = _job_for(sync, asynchronous, *args, **kwargs)
         self.offer(job)
-        outcome = asyncio.wrap_future(job.outcome)
-        await asyncio.wait([outcome])
+        outcome = await _outcome_of(job)
         if not outcome.cancelled():
             return outcome.result()
         if not self.continues_after_leaving:
@@ -121,10 +127,9 @@ class Caller(ABC):
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like ``call``, but also after the caller has left: in another thread, or in another task on its loop."""
-        job = Job(partial(sync, *args, **kwargs), asynchronous and partial(asynchronous, *args, **kwargs))
+        job = _job_for(sync, asynchronous, *args, **kwargs)
         self._do_in_background(job)
-        outcome = asyncio.wrap_future(job.outcome)
-        await asyncio.wait([outcome])
+        outcome = await _outcome_of(job)
         if outcome.cancelled():
             raise CallerLeft
         return outcome.result()
@@ -150,10 +155,25 @@ class Caller(ABC):
         """Begin a job without the waiting thread or task."""
 
     def _leave(self) -> None:
+        """Record that the caller no longer waits, and withdraw the jobs that have not begun."""
         with self._lock:
             self.left = True
             for job in self._jobs:
                 job.outcome.cancel()
+
+
+def _job_for(
+    sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
+) -> Job[T]:
+    arun = partial(asynchronous, *args, **kwargs) if asynchronous else None
+    return Job(partial(sync, *args, **kwargs), arun)
+
+
+async def _outcome_of(job: Job[T]) -> asyncio.Future[T]:
+    """Wait until a job is done or withdrawn. A plain ``await`` would take its withdrawal for our own cancellation."""
+    outcome = asyncio.wrap_future(job.outcome)
+    await asyncio.wait([outcome])
+    return outcome
 
 
 class SyncCaller(Caller, Generic[T]):
@@ -243,6 +263,7 @@ class AsyncCaller(Caller, Generic[T]):
         return self.outcome.result()
 
     def _receive(self, message: _Message) -> None:
+        """On the caller's loop, start a job in a task of its own, or pass any other message to ``events``."""
         if isinstance(message, Job):
             doing = asyncio.create_task(self._do(message), context=self._context.copy())
             # A loop that shuts down cancels its tasks, and the coroutine must not wait for their jobs.
@@ -251,6 +272,7 @@ class AsyncCaller(Caller, Generic[T]):
             return
         self._events.put_nowait(message)
         if message is None:
+            # The coroutine has ended, so nothing needs the outcome of a job that is still running.
             for doing in self._doing:
                 doing.cancel()
 
@@ -267,7 +289,7 @@ def is_on_loop() -> bool:
 
 
 def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
-    """Make a sync function of an async one. It runs on a loop of its own, so it also works in a notebook."""
+    """Make a sync function of an async one. It has its own thread and loop, so it also works in a notebook."""
 
     @wraps(method)
     def twin(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -276,6 +298,7 @@ def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T
             try:
                 return thread.submit(loop.run_until_complete, task).result()
             finally:
-                loop.call_soon_threadsafe(task.cancel)  # after Ctrl-C
+                # After Ctrl-C the task still runs, and closing the executor would wait for it.
+                loop.call_soon_threadsafe(task.cancel)
 
     return twin

@@ -1,4 +1,15 @@
-"""What the transactions of one process share: an event loop, a client, and the activities of their tools."""
+"""What the transactions of one process share: an event loop, a client, and the activities of their tools.
+
+Temporal runs a step as an activity, but a tool's code belongs in its graph's own thread, with its state and context.
+So each process has a task queue of its own, and the activity hands the attempt back::
+
+    the graph      book("Ritz") registers a ``Handoff``, sends its request, and waits
+    the saga       schedules the step's activity on this process's own queue
+    the activity   ``ToolActivities.own`` finds the handoff, and offers the attempt to the waiting graph
+    the graph      runs the tool's code; its result becomes that of the activity
+
+An undo needs no graph. If the process has died, any other process runs the undo, as ``ToolActivities.recorded``.
+"""
 
 import asyncio
 import contextvars
@@ -15,6 +26,7 @@ from weakref import WeakSet
 from pydantic import BaseModel
 from temporalio import activity, workflow
 from temporalio.client import Client
+from temporalio.client import Interceptor as ClientInterceptor
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
@@ -56,8 +68,9 @@ class Handoff:
     So the tool's code runs in its graph's own thread and context. Used only on the engine's loop.
 
     Attributes:
-        tool: The tool for the activity to run.
-        detached: Whether the activity runs the tool's code itself.
+        context: The caller's context, which the call's undo gets too.
+        detached: Whether the activity runs the tool's code itself, as for a queued call or a worker's tool.
+        tool: The tool for the activity to run. Unless it is ``detached``, its function only passes the attempt on.
         script_tools: The tools that the call may use, if it is a script.
         only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
     """
@@ -69,7 +82,9 @@ class Handoff:
         caller: Caller,
         attempt: Callable[[StepContext], Job[BaseModel]],
     ) -> None:
-        self.context, self._caller, self._attempt = context, caller, attempt
+        self.context = context
+        self._caller = caller
+        self._attempt = attempt
         self.detached = definition.on_worker or definition.tool.outbox
         self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
         self.script_tools = [each.tool for each in definition.script_tools]
@@ -89,9 +104,9 @@ class Handoff:
         Say activity 0 is delayed until its saga gives it up, and sends activity 1 with ``if_lost``. Whichever of the
         two arrives first makes the call, and the other one does not.
         """
-        is_overtaken = step.sending < self._newest_sending
-        has_previous = step.if_lost and self._newest_sending >= step.sending - 1
-        if is_overtaken or has_previous:
+        has_later_activity = self._newest_sending > step.sending
+        has_previous_activity = self._newest_sending >= step.sending - 1
+        if has_later_activity or (step.if_lost and has_previous_activity):
             return False
         self._newest_sending = step.sending
         return True
@@ -103,6 +118,7 @@ class Handoff:
             attempt.outcome.cancel()
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
+        """Stand in for the tool's function in the activity: offer the attempt to the caller, and await its result."""
         if self._closed:
             raise NotCalled(CALLER_LEFT)
         attempt = replace(self._attempt(step), threads=threads_of_attempt())
@@ -134,22 +150,24 @@ class ToolActivities:
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
         """Keep what the undo of a call needs from this process."""
-        self.used.setdefault(saga_id, {}).update({tool.name: tool for tool in (handoff.tool, *handoff.script_tools)})
+        tools = {tool.name: tool for tool in (handoff.tool, *handoff.script_tools)}
+        self.used.setdefault(saga_id, {}).update(tools)
         self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
 
     def drop_saga(self, saga_id: str) -> None:
-        """Drop what was kept for a saga."""
+        """Drop the tools and contexts that were kept for a saga's undos."""
         self.used.pop(saga_id, None)
         self.contexts.pop(saga_id, None)
 
     def find(self, name: str) -> AnyTool | None:
-        """The tool that a step of the running workflow names."""
+        """Find a tool by the name in a step, for the saga whose workflow or activity is running, if there is one."""
         if workflow.in_workflow():
             return self.tool_for(workflow.info().workflow_id, name)
         workflow_id = activity.info().workflow_id if activity.in_activity() else None
+        if tool := self.tool_for(workflow_id or "", name):
+            return tool
         # Outside a workflow, only a tool's options and models are read, so the tool of another saga will do.
-        of_others = (tools[name] for tools in self.used.copy().values() if name in tools)
-        return self.tool_for(workflow_id or "", name) or next(of_others, None)
+        return next((tools[name] for tools in self.used.copy().values() if name in tools), None)
 
     @activity.defn(dynamic=True)
     async def own(self, given: Sequence[RawValue]) -> object:
@@ -157,22 +175,32 @@ class ToolActivities:
         if not _is_call():
             return await self.recorded(given)
         step = _step_in(given)
-        handoff = self.handoffs.get(step.call.request or "")
-        if handoff is None and not step.if_lost:
-            first = activity.info().attempt == 1 and not step.repeated
-            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
-        if handoff is None or not handoff.receive(step):
-            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
+        handoff = self._accept(step)
         self.enter_application()
-        call = asyncio.create_task(activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step))
+
+        run_step = activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name]
+        call = asyncio.create_task(run_step(step))
         try:
             return await asyncio.shield(call)
         except asyncio.CancelledError:
             reason = activity.cancellation_details()
-            # If the saga is cancelled, code that has begun runs on anyway. Its result tells the rollback what to undo.
-            if not (reason and reason.cancel_requested and handoff.is_running):
+            is_cancelled_by_saga = reason is not None and reason.cancel_requested
+            # Code that has begun runs on anyway. So we wait for its result, which tells the rollback what to undo.
+            if not (is_cancelled_by_saga and handoff.is_running):
                 call.cancel()
             return await call
+
+    def _accept(self, step: StepInput) -> Handoff:
+        """Return the handoff through which the running activity makes its call, or fail the activity if it must not."""
+        handoff = self.handoffs.get(step.call.request or "")
+        if handoff is None and not step.if_lost:
+            # The caller no longer waits. That is a refusal only if no earlier attempt can have had the effect.
+            is_first_attempt = activity.info().attempt == 1 and not step.repeated
+            error_type = REFUSED if is_first_attempt else UNAVAILABLE
+            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=error_type, non_retryable=True)
+        if handoff is None or not handoff.receive(step):
+            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
+        return handoff
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
@@ -186,17 +214,21 @@ class ToolActivities:
                 # Another process may have it.
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
             )
-        input_type = next(iter(get_type_hints(served[name]).values()))
+
+        # A dynamic activity gets its input undecoded. The type to decode is that of the function's only parameter.
+        function = served[name]
+        input_type = next(iter(get_type_hints(function).values()))
         self.enter_application()
-        return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
+        return await function(activity.payload_converter().from_payload(given[0].payload, input_type))
 
     def enter_application(self) -> None:
         """Give the tool's functions in this activity the application's event loop, and the contexts of its calls."""
         application_loop.set(self.loop)
-        captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
+        saga_id = saga_id_of(activity.info().workflow_id or "")
+        captured_contexts.set((self.contexts.get(saga_id, {}), self.listed))
 
     def tool_for(self, workflow_id: str, name: str) -> AnyTool | None:
-        """The tool with which this process can undo a saga's steps of this name: at best the one that it has called."""
+        """The tool with which this process undoes a saga's steps: the one that it has called, or the application's."""
         return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.known.find(name)
 
     def _resolve(self, given: Sequence[RawValue]) -> tuple[str, AnyTool | None]:
@@ -238,16 +270,24 @@ class _KeepingEvidence(ActivityInboundInterceptor):
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         output = await super().execute_activity(input)
-        if not _is_call() or output.result is None or output.failure:
+        if not _is_call():
             return output
+        if output.result is None or output.failure:
+            return output
+
         call = _step_in(input.args[0]).call
         handoff = self._handoffs.get(call.request or "")
-        if handoff and (tool := handoff.tool).undo and not (tool.repeatable or tool.probe):
+        if handoff is None:
+            return output
+        tool = handoff.tool
+        can_be_found_again = tool.repeatable or tool.probe
+        if tool.undo and not can_be_found_again:
             handoff.only_evidence = LateResult(tool=tool.name, call=call, result=output.result)
         return output
 
 
 def _is_call() -> bool:
+    """Whether the running activity is a step's call, and not its undo, probe or price."""
     step = STEP_ID.match(activity.info().activity_id)
     return step is not None and not step["undo"]
 
@@ -265,22 +305,24 @@ class Engine(ABC):
     """An event loop with a client, on which the coroutines of transactions run.
 
     Attributes:
-        task_queue: Of its sagas, and of the undos and probes of processes that have died.
-        own_queue: Of the calls that this process makes, and of their undos and probes while it lives.
-        admission: Lets its requests go to Temporal.
-        entrance: Lets its new runs start.
-        lock_queues: Let its calls ask for their locks.
-        environment: What a process must share to undo those calls.
-        before_exit: By saga, what has to be finished before the workers stop.
-        transactions: Those that are still referred to.
-        prices: Replace the list prices of models; set once it is connected.
+        task_queue: The queue of the application's sagas, and of the undos and probes of processes that have died.
+        own_queue: The queue of the calls that this process makes, and of their undos and probes while it lives.
+        admission: Paces this process's requests to Temporal.
+        entrance: Delays the start of new runs while the process is overloaded.
+        lock_queues: Line up this process's calls that need the same lock.
+        environment: The digests of what another process must have in common with this one to undo its calls.
+        before_exit: What has to be finished before the workers stop, by the saga or task that it is for.
+        transactions: The transactions that are still referred to. An engine that has any is not idle.
+        prices: The application's own prices of models, which replace the list prices; set once connected.
         limits_models: Whether model calls have a rate limit.
-        model_rate: That limit; set once it is connected.
-        checkpoints: Keeps recorded runs; set once it is connected.
+        model_rate: That limit; set once connected.
+        checkpoints: The store of recorded runs; set once connected.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tools: Toolset, activities: ToolActivities, queue: str) -> None:
-        self._loop, self.tools, self.activities = loop, tools, activities
+        self._loop = loop
+        self.tools = tools
+        self.activities = activities
         self.task_queue = queue
         self.own_queue = f"{queue}-calls-{uuid.uuid4().hex[:12]}"
         self.admission = Admission(ADMISSION_TIMEOUT)
@@ -288,7 +330,8 @@ class Engine(ABC):
         self.lock_queues = LockQueues(self.admission)
         self.environment: dict[str, str] = {}
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
-        self.options, self.transactions = SagaOptions(), WeakSet[object]()
+        self.options = SagaOptions()
+        self.transactions = WeakSet[object]()
         self.prices: Prices = {}
         self.limits_models = False
         self.model_rate: SharedRate | None = None
@@ -312,7 +355,8 @@ class Engine(ABC):
     async def admitted(self) -> AsyncGenerator[bool]:
         """On any loop, wait until a saga may begin, and hold its place for the body. Raises ``Overloaded``.
 
-        Yields whether Temporal is congested.
+        Places exist only on the engine's loop. So a coroutine there holds the place, and two futures connect it with
+        the body. Yields whether Temporal is congested.
         """
         entered = Future[bool]()
         accepted = Future[None]()
@@ -327,6 +371,7 @@ class Engine(ABC):
         try:
             await asyncio.wait([holding, asyncio.wrap_future(entered)], return_when=asyncio.FIRST_COMPLETED)
             if holding.done():
+                # It ends this early only with an error, such as ``Overloaded``, which this raises.
                 holding.result()
             yield entered.result()
         except BaseException:
@@ -337,12 +382,15 @@ class Engine(ABC):
 
     def worker_for_calls(self, client: Client, interceptors: Sequence[Interceptor] = ()) -> Worker:
         """Create the worker of ``own_queue``."""
-        # Without the plugin, whose activities would hide a tool of the same name.
+        client_interceptors: list[ClientInterceptor] = [ToolsetInterceptor(self.tools)]
+        if closed_sagas := closed_sagas_of(client):
+            client_interceptors.append(closed_sagas)
+        # A client without our plugin, whose activities would hide a tool of the same name.
         plain = Client(
             client.service_client,
             namespace=client.namespace,
             data_converter=client.data_converter,
-            interceptors=[ToolsetInterceptor(self.tools), *filter(None, [closed_sagas_of(client)])],
+            interceptors=client_interceptors,
         )
         return Worker(
             plain,

@@ -34,7 +34,7 @@ _BETWEEN_SAMPLES = 1.0
 
 @dataclass
 class _Queue:
-    """The runs that wait on one event loop."""
+    """The runs that wait on one event loop. The run at its head holds the lock ``first``."""
 
     length: int = 0
     first: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -44,7 +44,7 @@ class Entrance:
     """Lets the async runs of a process start, in the order of their arrival.
 
     Args:
-        admission: Has the backlog, the patience and the metrics.
+        admission: The process's admission control, which knows the backlog and how long a run may wait.
         is_busy: Says whether the process is short of processor time.
     """
 
@@ -69,8 +69,9 @@ class Entrance:
             queue.length -= 1
 
     async def _wait_for_room(self, arrived: float) -> None:
-        # One start in an iteration of the loop, which costs microseconds if the loop is idle. If all runs shared a
-        # saturated loop, none would get as far as its first effect, and there would be no backlog to see.
+        """At the head of the queue, wait while the process is both busy and has a long backlog of sagas."""
+        # This lets only one run start in each iteration of the loop, and costs microseconds if the loop is idle. If all
+        # runs shared a saturated loop, none would get as far as its first effect, and there would be no backlog to see.
         await asyncio.sleep(0)
         patience = self._admission.patience.total_seconds()
         while self._is_busy() and self._admission.backlog >= LONG_BACKLOG:
@@ -92,8 +93,15 @@ class ProcessorLoad:
         elapsed = time.monotonic() - self._sampled_at
         if elapsed >= _BETWEEN_SAMPLES:
             share = (time.process_time() - self._used) / elapsed
-            is_starved = hasattr(os, "getloadavg") and os.getloadavg()[0] > _BUSY_MACHINE * (os.cpu_count() or 1)
-            self._is_high = share >= _BUSY_SHARE or is_starved
+            self._is_high = share >= _BUSY_SHARE or _is_machine_overloaded()
             self._sampled_at = time.monotonic()
             self._used = time.process_time()
         return self._is_high
+
+
+def _is_machine_overloaded() -> bool:
+    """Whether so many processes want the processors that this one is short of time, however little it has used."""
+    if not hasattr(os, "getloadavg"):  # Windows has no load average.
+        return False
+    last_minute, _, _ = os.getloadavg()
+    return last_minute > _BUSY_MACHINE * (os.cpu_count() or 1)

@@ -28,7 +28,7 @@ class GraphTools:
         own: dict[str, BaseTool] = {}
         for node in graph.nodes.values():
             if isinstance(node.bound, ToolNode):
-                own |= node.bound.tools_by_name
+                own.update(node.bound.tools_by_name)
         self._own = own
 
     def is_own(self, name: str) -> bool:
@@ -36,7 +36,7 @@ class GraphTools:
         return name in self._own
 
     def is_known(self, name: str) -> bool:
-        """Whether a name is that of a tool. A structured response, or a tool of the client's, is none."""
+        """Whether a name is that of a tool here. A model also "calls" structured responses and its client's tools."""
         return name in self._own or namesakes.count(namesakes.current_name(name)) > 0
 
     def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
@@ -46,7 +46,7 @@ class GraphTools:
         return namesakes.count(name) > 0
 
     def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
-        """The declared tools that a name may stand for."""
+        """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
         if name in self._own and not in_subgraph:
             tool = self._own[name]
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
@@ -58,6 +58,7 @@ class GraphTools:
             tool = self._own[name]
             if not isinstance(tool, SagaTool):
                 return False
-            return tool.definition.tool.effect is not Effect.READ or bool(tool.definition.script_tools)
+            is_script = bool(tool.definition.script_tools)
+            return is_script or tool.definition.tool.effect is not Effect.READ
         # A checkpoint may have a call from before its tool was renamed.
         return namesakes.may_have_effect(namesakes.current_name(name))

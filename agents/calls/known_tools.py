@@ -1,8 +1,8 @@
-"""With which tool a process undoes a call that another process has made.
+"""Finds the tool with which a process undoes a call that another process has made.
 
-It uses the application's tool of that name: the one that the application was given, or else the only one at the top
-level of the imported modules. Every process that runs the same code has these. A tool that was made for one request is
-neither, so its undo, which may hold that user's account, never gets another user's call.
+A step has only its tool's name. We use the application's tool of that name: the one that the application was given, or
+else the only one at the top level of the imported modules. Every process that runs the same code has these. A tool that
+was made for one request is neither, so its undo, which may hold that user's account, never gets another user's call.
 """
 
 import logging
@@ -39,14 +39,16 @@ class _Search:
     tools: dict[str, AnyTool]
 
     def is_current_for(self, name: str) -> bool:
-        return time.monotonic() - self.began < _REUSE_FOR and self.counts.get(name) == namesakes.count(name)
+        """Whether the search can be reused: it is recent, and no tool of this name has been declared since."""
+        is_recent = time.monotonic() - self.began < _REUSE_FOR
+        return is_recent and self.counts.get(name) == namesakes.count(name)
 
 
 class KnownTools:
     """The tools with which an application undoes the calls of its other processes.
 
     Attributes:
-        added: The tools that it has got from ``add``.
+        added: The tools that were added with ``add``, after the application was created.
     """
 
     def __init__(self, given: Toolset) -> None:
@@ -54,6 +56,7 @@ class KnownTools:
         self._given = given
         self._replaceable: set[str] = set()
         self._search: _Search | None = None
+        # The tools that ``warn_if_unknown`` has found to be in order.
         self._checked: dict[str, AnyTool] = {}
         self._shared: dict[str, bool] = {}
         self._warned: set[str] = set()
@@ -82,7 +85,10 @@ class KnownTools:
         """Return the application's tool with this name or former name; None if it has none, or several."""
         current = namesakes.current_name(name)
         tool = self._find_current(current)
-        return tool.under_former_name(name) if tool and current != name else tool
+        if tool and current != name:
+            # The step is from before a release that has renamed its tool.
+            return tool.under_former_name(name)
+        return tool
 
     def is_shared(self, name: str) -> bool:
         """Whether every process of this release has a tool of this name, unlike one that is made for a request."""
@@ -91,24 +97,30 @@ class KnownTools:
         return self._shared[name]
 
     def _find_current(self, name: str) -> AnyTool | None:
+        """Find a tool by its present name: among those that were given or added, and then in the modules."""
         if tool := self._given.get(name) or self.added.get(name):
             return tool
         if not namesakes.count(name):
+            # No such tool was ever declared here, so we can save the search.
             return None
         search = self._search
         if search is None or not search.is_current_for(name):
-            search = self._search = _search_modules()
+            search = _search_modules()
+            self._search = search
         return search.tools.get(name)
 
     def all(self) -> list[AnyTool]:
         """Return every tool that ``find`` would."""
-        return [*{**_search_modules().tools, **self.added, **self._given}.values()]
+        by_name = {**_search_modules().tools, **self.added, **self._given}
+        return list(by_name.values())
 
     def warn_if_unknown(self, tool: AnyTool) -> None:
         """Log a warning, once for each name, if another process would need this tool and would not find it."""
         is_needed = tool.undo or tool.probe or tool.outbox
-        if not is_needed or tool.name in self._warned or self._checked.get(tool.name) is tool:
+        was_checked = tool.name in self._warned or self._checked.get(tool.name) is tool
+        if not is_needed or was_checked:
             return
+
         found = self.find(tool.name)
         if found is tool:
             self._checked[tool.name] = tool
@@ -135,18 +147,24 @@ def tools_in(graph: Graph) -> dict[str, AnyTool]:
 
 
 def _search_modules() -> _Search:
+    """Find the declared tools at the top level of all imported modules, also within toolsets and graphs."""
     began = time.monotonic()
     counts = {name: namesakes.count(name) for name in namesakes.names()}
     holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, ToolNode, Pregel)))
-    # A script that calls ``uvicorn.run("app:api")`` runs twice, and it is the imported copy that serves.
-    imported = {holder.file for holder in holders if holder.file and not holder.is_main}
-    values = [
-        value for holder in holders if not (holder.is_main and holder.file in imported) for value in holder.values
-    ]
-    return _Search(began, counts, _unambiguous(tool for value in values for tool in _tools_of(value)))
+    imported_files = {holder.file for holder in holders if holder.file and not holder.is_main}
+
+    tools: list[AnyTool] = []
+    for holder in holders:
+        # A script that calls ``uvicorn.run("app:api")`` runs twice, and it is the imported copy that serves.
+        if holder.is_main and holder.file in imported_files:
+            continue
+        for value in holder.values:
+            tools.extend(_tools_of(value))
+    return _Search(began, counts, _unambiguous(tools))
 
 
 def _tools_of(value: object) -> Iterator[AnyTool]:
+    """The declared tools that a value is or contains."""
     match value:
         case SagaTool():
             definition = cast("SagaTool", value).definition
@@ -164,6 +182,7 @@ def _tools_of(value: object) -> Iterator[AnyTool]:
 
 
 def _unambiguous(tools: Iterable[AnyTool]) -> dict[str, AnyTool]:
+    """The tools by their names, except where different tools share a name. One tool may be listed several times."""
     by_name: dict[str, AnyTool] = {}
     ambiguous: set[str] = set()
     for tool in tools:

@@ -1,6 +1,10 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
+"""Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it.
+
+Any release of LangGraph may rename these keys, and we would then miss a retry or an interrupt without any error. So
+``check_supported`` runs a small graph through the functions of this module, before the first real run.
+"""
 
 import inspect
 import re
@@ -36,13 +40,23 @@ from countermand.saga.model.toolset import bound
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 T = TypeVar("T")
 
-CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
+CACHE = "__pregel_cache"
+CHECKPOINTER = "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 
-_SCRATCHPAD, _RUNTIME = "__pregel_scratchpad", "__pregel_runtime"
-_READ, _CALL = "__pregel_read", "__pregel_call"
-_INTERRUPT, _RESUME, _SENDS = "__interrupt__", "__resume__", "__pregel_tasks"
-_NO_OUTPUT = {_INTERRUPT, "__error__", "__error_source_node__", _RESUME}
+# Entries of a running task's ``configurable``.
+_SCRATCHPAD = "__pregel_scratchpad"
+_RUNTIME = "__pregel_runtime"
+_READ = "__pregel_read"
+_CALL = "__pregel_call"
+
+# Channels of a checkpoint's pending writes, each of which is a task's id, a channel and a value.
+_INTERRUPT = "__interrupt__"
+_RESUME = "__resume__"
+_ERROR = "__error__"
+_SENDS = "__pregel_tasks"
+
+_NO_OUTPUT = {_INTERRUPT, _ERROR, "__error_source_node__", _RESUME}
 """The channels of the writes that a task leaves although it has not finished."""
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -55,9 +69,16 @@ LENIENT_RESUME = {"__pregel_strict_resume": False}
 _TRIGGERS = ("branch:to:", "join:")
 """How the names of the channels begin that start a node. They end with the node's name."""
 
+_EMPTY_JOINS: tuple[object, ...] = (set(), (set(), False), [set(), False])
+"""The forms in which a checkpoint stores a join that no branch has reached."""
+
 _INTERRUPT_ID = re.compile("[0-9a-f]{32}")
+
 _OF_THE_RUN = ("__pregel", "checkpoint_")
+"""How the entries of a ``configurable`` begin that tie a graph to a run and its checkpoints."""
+
 _MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
+"""Whether a run's config is merged into that of its graph, and does not replace it, as from LangGraph 1.2.4."""
 
 _VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
 """Whether an interrupt has a schema, and an invalid answer keeps its question open, as from LangGraph 1.2.15."""
@@ -73,15 +94,21 @@ def new_interrupt(value: object, interrupt_id: str, schema: type[BaseModel]) -> 
 def pending_interrupts(saved: CheckpointTuple) -> tuple[Interrupt, ...]:
     """The interrupts of a checkpoint's tasks, except those of the tasks that have finished since."""
     finished = {task for task, channel, _ in saved.pending_writes or [] if channel not in _NO_OUTPUT}
-    pending = [each for task, listed in interrupts_by_task(saved).items() if task not in finished for each in listed]
-    # The interrupt of a ``@task`` is also that of the task that has called it.
-    return tuple({interrupt.id: interrupt for interrupt in pending}.values())
+    # By id, because the interrupt of a ``@task`` is also listed for the task that has called it.
+    pending: dict[str, Interrupt] = {}
+    for task, listed in interrupts_by_task(saved).items():
+        if task not in finished:
+            pending.update({each.id: each for each in listed})
+    return tuple(pending.values())
 
 
 def interrupts_by_task(saved: CheckpointTuple) -> dict[str, tuple[Interrupt, ...]]:
-    """The interrupts that a checkpoint lists for each task, also for those that have finished since."""
-    written = [(task, value) for task, channel, value in saved.pending_writes or [] if channel == _INTERRUPT]
-    return {task: tuple(value) if isinstance(value, Sequence) else (value,) for task, value in written}
+    """The interrupts that a checkpoint lists for each task, also for the tasks that have finished since."""
+    listed: dict[str, tuple[Interrupt, ...]] = {}
+    for task, channel, value in saved.pending_writes or []:
+        if channel == _INTERRUPT:
+            listed[task] = tuple(value) if isinstance(value, Sequence) else (value,)
+    return listed
 
 
 def interrupt_writes(interrupts: tuple[Interrupt, ...]) -> Sequence[tuple[str, object]]:
@@ -97,7 +124,7 @@ def is_result(cached: object) -> bool:
 def has_unaddressed_answer(saved: CheckpointTuple) -> bool:
     """Whether a checkpoint keeps an answer that was given without an interrupt's id. Any task may take it again."""
     return any(
-        (task, channel) == (NO_TASK, _RESUME) and value is not None
+        task == NO_TASK and channel == _RESUME and value is not None
         for task, channel, value in saved.pending_writes or []
     )
 
@@ -109,7 +136,7 @@ def missing_nodes(graph: Graph, saved: CheckpointTuple) -> list[str]:
 
 def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
     """Whether a task after a checkpoint has raised such an error. Checkpointers store an error as its ``repr``."""
-    errors = [value for _, channel, value in saved.pending_writes or [] if channel == "__error__"]
+    errors = [value for _, channel, value in saved.pending_writes or [] if channel == _ERROR]
     return any(isinstance(error, kind) or str(error).startswith(f"{kind.__name__}(") for error in errors)
 
 
@@ -119,24 +146,25 @@ def is_for_unknown_tool(answer: ToolMessage) -> bool:
 
 
 def awaited_nodes(saved: CheckpointTuple) -> set[str]:
-    """The nodes that a checkpoint has yet to run."""
+    """The nodes that a checkpoint has yet to run: those that a ``Send`` or an edge has triggered."""
     written = [(channel, value) for _, channel, value in saved.pending_writes or []]
     awaited: set[str] = set()
     for channel, value in (*saved.checkpoint["channel_values"].items(), *written):
         if channel == _SENDS:
             sends = value if isinstance(value, list) else [value]
             awaited.update(send.node for send in sends if isinstance(send, Send))
-        # A join that no branch has reached is an empty set.
-        elif channel.startswith(_TRIGGERS) and value not in (set(), (set(), False), [set(), False]):
+        elif channel.startswith(_TRIGGERS) and value not in _EMPTY_JOINS:
             awaited.add(channel.rpartition(":")[2])
     return awaited - {END}
 
 
 def current_messages() -> Sequence[object]:
-    """The ``messages`` of the graph whose task is running. A task that a ``Send`` has started does not get them."""
+    """The ``messages`` of the graph whose task is running. The input of a ``Send``'s task does not have them."""
     read = ensure_config().get("configurable", {}).get(_READ)
-    with suppress(KeyError):
-        messages = read("messages") if read else None
+    if not read:
+        return ()
+    with suppress(KeyError):  # The graph's state has no such field.
+        messages = read("messages")
         if isinstance(messages, list):
             return messages
     return ()
@@ -144,24 +172,32 @@ def current_messages() -> Sequence[object]:
 
 def is_pause(error: BaseException | None) -> bool:
     """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
-    return isinstance(error, errors.GraphInterrupt) or bool(
-        error and _VALIDATES_ANSWERS and errors.is_invalid_resume(error)
-    )
+    if isinstance(error, errors.GraphInterrupt):
+        return True
+    return error is not None and _VALIDATES_ANSWERS and bool(errors.is_invalid_resume(error))
 
 
 def names_interrupts(given: object) -> "TypeGuard[Command[Any]]":
     """Whether a run's input answers interrupts by their ids."""
     answers = given.resume if isinstance(given, Command) else None
-    return isinstance(answers, dict) and bool(answers) and all(_INTERRUPT_ID.fullmatch(str(id_)) for id_ in answers)
+    if not isinstance(answers, dict) or not answers:
+        return False
+    # An answer may itself be a dict. LangGraph too tells the two apart only by the form of the keys.
+    return all(_INTERRUPT_ID.fullmatch(str(key)) for key in answers)
 
 
 def without_stale_answers(command: "Command[Any]", pending: Iterable[Interrupt]) -> "Command[Any]":
-    """A command whose answers to earlier questions have ids that match nothing.
+    """Disarm a command's answers to questions that are no longer ``pending``.
 
     LangGraph takes the id of a task's first question for any of its later ones, so a repeated answer would count twice.
     """
-    ids, answers = {question.id for question in pending}, cast("dict[str, object]", command.resume)
-    return replace(command, resume={id_ if id_ in ids else id_[::-1]: answer for id_, answer in answers.items()})
+    pending_ids = {question.id for question in pending}
+    answers: dict[str, object] = {}
+    for interrupt_id, answer in cast("dict[str, object]", command.resume).items():
+        # A reversed id matches nothing, but still looks like an id. So the command still resumes the run by ids.
+        key = interrupt_id if interrupt_id in pending_ids else interrupt_id[::-1]
+        answers[key] = answer
+    return replace(command, resume=answers)
 
 
 class Answers:
@@ -176,19 +212,25 @@ class Answers:
 
     @contextmanager
     def for_attempt(self) -> Generator[None]:
-        """Give an attempt the answers that the earlier attempts got."""
-        config, asked = var_child_runnable_config.get() or {}, count()
+        """Give an attempt at the call the same answers that its earlier attempts got.
+
+        Within the body, ``interrupt()`` counts with our counter. Only a question that no earlier attempt has asked
+        takes a new place from the task's own counter.
+        """
+        config = var_child_runnable_config.get() or {}
         settings = config.get("configurable", {})
-        if scratchpad := settings.get(_SCRATCHPAD):
+        scratchpad = settings.get(_SCRATCHPAD)
+        if scratchpad:
+            questions = count()
 
             def next_place() -> int:
-                if (number := next(asked)) == len(self.places):
+                number = next(questions)
+                if number == len(self.places):
                     self.places.append(scratchpad.interrupt_counter())
                 return self.places[number]
 
-            config = config | {
-                "configurable": settings | {_SCRATCHPAD: replace(scratchpad, interrupt_counter=next_place)}
-            }
+            with_our_counter = replace(scratchpad, interrupt_counter=next_place)
+            config = config | {"configurable": settings | {_SCRATCHPAD: with_our_counter}}
         with bound(var_child_runnable_config, config):
             yield
 
@@ -209,31 +251,33 @@ class Counters:
 
     @classmethod
     def of_running_task(cls) -> "Counters | None":
-        """Those of the task whose code is running. A callback for the task's own start comes too early for this."""
+        """The counters of the task whose code is running. A callback for the task's own start comes too early."""
         config = var_child_runnable_config.get() or {}
         configurable = config.get("configurable", {})
         task_id = (config.get("metadata") or {}).get("langgraph_checkpoint_ns")
-        return cls(task_id, configurable) if task_id and {_SCRATCHPAD, _CALL} <= configurable.keys() else None
+        is_in_task = _SCRATCHPAD in configurable and _CALL in configurable
+        return cls(task_id, configurable) if task_id and is_in_task else None
 
     def replace(self, kind: ChildKind, draw: Callable[[], int]) -> int:
         """Let ``draw`` give out the numbers of one kind from now on, and return how many LangGraph has given out."""
         counter = self._counters[kind]
         own = counter._counter  # noqa: SLF001
         counter._counter = draw  # noqa: SLF001
+        # LangGraph creates its counter at the first use. The next number that it gives is how many it has given.
         return own() if own else 0
 
     def review_tasks(self, review: Callable[[int, str, object], int]) -> None:
         """Let ``review`` replace the number of each ``@task`` that is called from now on.
 
-        It gets the number, and the name and the input that the task's callbacks will get.
+        ``review`` gets the drawn number, and the name and the input that the task's callbacks will get.
         """
         # A node with a timeout has a guard around the function that calls its tasks.
         call = self._call if isinstance(self._call, partial) else inspect.getclosurevars(self._call).nonlocals["call"]
-        (own_task,) = call.args
+        (own_task,) = call.args  # A weak reference.
         schedule = call.keywords["schedule_task"]
 
         def schedule_reviewed(parent: object, number: int, called: Any) -> object:  # noqa: ANN401 - a private class
-            # The tasks that it schedules inherit this function for their own.
+            # The scheduled ``@task``s inherit this function, but their own children are not ours to number.
             if parent is own_task():
                 runnable: Any = get_runnable_for_task(called.func)
                 number = review(number, runnable.name, runnable.trace_inputs(called.input))
@@ -248,7 +292,10 @@ def running_runnable() -> UUID | None:
 
 
 def skip_answers(used: int) -> int:
-    """Pass over the answers that a recorded call has used. Returns their number: a fork has dropped them."""
+    """Pass over the answers that a call has ``used`` when it first ran, and return how many were skipped.
+
+    That may be fewer, since a fork drops a task's answers. Asking for a missing one would interrupt the run.
+    """
     scratchpad = ensure_config().get("configurable", {}).get(_SCRATCHPAD)
     kept = min(used, len(scratchpad.resume)) if scratchpad else 0
     for _ in range(kept):
@@ -283,7 +330,10 @@ def configured(graph: Graph, config: RunnableConfig, name: str) -> object:
 
 
 def with_runtime(graph: Graph, config: RunnableConfig, context: object, read: Callable[[Runtime[Any]], T]) -> T:
-    """Call a function with the ``Runtime`` that the tasks of a run will have, before that run begins."""
+    """Call a function with the ``Runtime`` that the tasks of a run will have, before that run begins.
+
+    Only LangGraph can build that object. So we run a graph of one node, with the run's context and settings.
+    """
     results: list[T] = []
 
     def node(_state: object, runtime: Runtime[Any]) -> None:
@@ -305,7 +355,9 @@ def subgraph_number(task_id: str) -> int | None:
     A task's id is its path, as in ``outer:1f0|inner:9c2``. From the second subgraph on, its number is in between.
     """
     *before, _ = task_id.split("|")
-    return None if not before else int(before[-1]) if before[-1].isdigit() else 0
+    if not before:
+        return None
+    return int(before[-1]) if before[-1].isdigit() else 0
 
 
 def has_memory(task_id: str) -> bool:
@@ -320,18 +372,23 @@ def namespace_of(task_id: str, number: int) -> str:
 
 
 def is_breakpoint(error: errors.GraphInterrupt) -> bool:
-    """Whether an interrupt has no question."""
+    """Whether an interrupt has no question, like that of ``interrupt_before`` or ``interrupt_after``."""
     return not (error.args and error.args[0])
 
 
 def is_called(metadata: Mapping[str, Any]) -> bool:
-    """Whether a task is a ``@task`` that another one has called."""
+    """Whether a task is a ``@task`` that another one has called. LangGraph ends the path of such a task with True."""
     return metadata["langgraph_path"][-1] is True
 
 
 def path_of(metadata: Mapping[str, Any]) -> str:
-    """Name a task within its superstep, by its node and the index of its ``Send`` or its number as a ``@task``."""
-    node, path = metadata["langgraph_node"], metadata["langgraph_path"]
+    """Name a task within its superstep, by its node and the index of its ``Send`` or its number as a ``@task``.
+
+    A plain node is ``pay[]``, and a third ``Send`` is ``pay[2]``. Their error handlers are ``!pay[]`` and ``![2]``.
+    """
+    node = metadata["langgraph_node"]
+    path = metadata["langgraph_path"]
+    # Not ``isinstance``, which would also match the path's booleans.
     numbers = [part for part in path if type(part) is int]
     if "node_error_handler" in path[2:]:
         # One handler can serve several nodes, so it is named after the task that has failed.
@@ -377,7 +434,8 @@ def _trial_run() -> bool:
         return word
 
     def outer(state: MessagesState, config: RunnableConfig) -> None:
-        with (answers := Answers()).for_attempt():
+        answers = Answers()
+        with answers.for_attempt():
             interrupt(None)
         seen.append((answers.places, CHECKPOINTER in config.get("configurable", {})))
         seen.append(len(current_messages()))
@@ -399,5 +457,13 @@ def _trial_run() -> bool:
         paused = graph.checkpointer.get_tuple(config)
         graph.invoke(Command(resume=True), config)
     shows_pause = len(pending_interrupts(paused)) == 1 and missing_nodes(subgraph, paused) == ["outer"]
-    of_task = [(4, "called", {"word": "text"}), "called[5]"]
-    return shows_pause and seen == [([0], True), 1, (0, False), [0, 1], *of_task, (7, False)]
+    expected = [
+        ([0], True),  # The question had the first place, and the task has the graph's checkpointer.
+        1,  # The task can read the one message.
+        (0, False),  # The first subgraph has the number 0, and its node is no ``@task``.
+        [0, 1],  # LangGraph's counters had numbered no ``@task``, and one subgraph.
+        (4, "called", {"word": "text"}),  # The ``@task`` draws from our counter, and is reviewed.
+        "called[5]",  # It runs under the number from the review.
+        (7, False),  # The second subgraph draws from our counter. The third is answered from the cache.
+    ]
+    return shows_pause and seen == expected

@@ -26,7 +26,13 @@ _ASKING = 4
 
 @dataclass
 class _Queue:
-    """The calls for one lock. ``moved`` is when one of them was last made, by the loop's clock."""
+    """The calls for one lock.
+
+    Attributes:
+        turns: Held by the calls that may ask for the lock.
+        calls: How many calls wait for a turn or have one.
+        moved: When one of the calls was last made, by the loop's clock.
+    """
 
     turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_ASKING))
     calls: int = 0
@@ -38,10 +44,10 @@ class Turn:
     """A call's way through the queues of its locks.
 
     Attributes:
-        patience: The most seconds that it may spend in them.
-        waited: Its seconds in them.
-        stalled: How much of that counts towards its ``lock_timeout``.
-        has_got_locks: Set by the call, once it was made.
+        patience: The most seconds that the call may spend in the queues.
+        waited: The seconds that it has spent there.
+        stalled: The part of that time in which its queue has not moved. Only this counts towards its ``lock_timeout``.
+        has_got_locks: Set by the call once it was made, which moves its queues.
     """
 
     patience: float
@@ -78,6 +84,7 @@ class LockQueues:
 
     @asynccontextmanager
     async def _turn_at(self, name: str, turn: Turn, lock_timeout: timedelta) -> AsyncGenerator[None]:
+        """Wait in the queue of one lock. If the wait runs out, the body runs without a turn."""
         queue = self._queues.setdefault(name, _Queue())
         queue.calls += 1
         acquiring = asyncio.create_task(queue.turns.acquire())
@@ -88,21 +95,30 @@ class LockQueues:
         finally:
             if turn.has_got_locks:
                 queue.moved = asyncio.get_running_loop().time()
-            if not acquiring.cancel():
+            has_got_turn = not acquiring.cancel()  # Only a task that is done can't be cancelled.
+            if has_got_turn:
                 queue.turns.release()
             queue.calls -= 1
             if not queue.calls:
                 del self._queues[name]
 
     async def _wait(self, acquiring: asyncio.Task[bool], queue: _Queue, turn: Turn, lock_timeout: timedelta) -> None:
+        """Wait for a turn, until the queue has stood still for too long, or the call's patience is used up."""
         loop = asyncio.get_running_loop()
         arrived = loop.time()
         may_stall = (lock_timeout - turn.stalled).total_seconds()
-        latest = arrived + turn.patience - turn.waited
+        patience_ends = arrived + turn.patience - turn.waited
+
+        def stalled_since() -> float:
+            return max(arrived, queue.moved)
+
         while not acquiring.done():
-            left = min(max(arrived, queue.moved) + may_stall, latest) - loop.time()
-            if left <= 0:
+            # The deadline moves with the queue, so it is computed again after each wait.
+            deadline = min(stalled_since() + may_stall, patience_ends)
+            seconds_left = deadline - loop.time()
+            if seconds_left <= 0:
                 break
-            await asyncio.wait([acquiring], timeout=left)
+            await asyncio.wait([acquiring], timeout=seconds_left)
+
         turn.waited += loop.time() - arrived
-        turn.stalled += timedelta(seconds=round(loop.time() - max(arrived, queue.moved), 1))
+        turn.stalled += timedelta(seconds=round(loop.time() - stalled_since(), 1))

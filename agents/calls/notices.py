@@ -1,4 +1,9 @@
-"""Says what a rollback has undone, so that neither a user nor a model takes it to be still in effect."""
+"""Says what a rollback has undone, so that neither a user nor a model takes it to be still in effect.
+
+After a rollback, the conversation still has the tool's message "booked". So a notice is added to it::
+
+    This transaction was rolled back (...). Undone: book(hotel='Ritz'). Nothing of it remains in effect.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,47 +26,72 @@ _LONGEST_CALL = 160
 def describe_call(tool: str, args: JsonObject) -> str:
     """A call with its arguments, in one short line without secrets."""
     given = masked(", ".join(f"{name}={value!r}" for name, value in args.items()))
-    return f"{tool}({given if len(given) <= _LONGEST_CALL else given[:_LONGEST_CALL] + '…'})"
+    if len(given) > _LONGEST_CALL:
+        given = given[:_LONGEST_CALL] + "…"
+    return f"{tool}({given})"
 
 
 async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False) -> str:
-    """The outcome of a saga that did not commit, for a customer. Its calls' arguments are read from the history."""
+    """Describe the outcome of a saga that did not commit, for a customer.
+
+    ``earlier`` says that the saga is not the conversation's latest, so that "this transaction" would mislead.
+    """
     calls = await _calls_of(engine, report)
     undone = ", ".join(calls[step.key] for step in report.steps if step.was_undone)
-    residuals = [residual.for_customer() for residual in report.residuals]
-    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
-    uncovered = report.cause.uncovered if report.cause else ""
-    why = report.cause.for_customer(report.id).message if report.cause else report.state
     which = "An earlier" if earlier or was_revoked(report) else "This"
-    endings = {
-        SagaState.KEPT: "",
-        SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
-        SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
-        SagaState.COMPENSATING: f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}.",
-    }
+    why = report.cause.for_customer(report.id).message if report.cause else report.state
+
+    sentences: list[str] = []
     if keeps_calls(report):
         kept = ", ".join(calls[step.key] for step in report.steps if step.is_finished)
-        sentences = [f"{which} transaction was not completed ({why})."]
+        sentences.append(f"{which} transaction was not completed ({why}).")
         sentences.append(f"These calls stay in effect: {kept}." if kept else "Its earlier calls stay in effect.")
     elif report.state is SagaState.NEEDS_ATTENTION and not undone:
-        sentences = [f"{which} transaction was stopped ({why})."]
+        sentences.append(f"{which} transaction was stopped ({why}).")
     else:
-        sentences = [f"{which} transaction was rolled back ({why})."]
+        sentences.append(f"{which} transaction was rolled back ({why}).")
+
     if undone:
         sentences.append(f"Undone: {undone}.")
-    sentences.append(endings.get(report.state, f"Not undone, and left to a person: {left}."))
-    return " ".join(filter(None, [*sentences, uncovered]))
+    if remaining := _what_remains(report, calls):
+        sentences.append(remaining)
+    if report.cause and report.cause.uncovered:
+        sentences.append(report.cause.uncovered)
+    return " ".join(sentences)
+
+
+def _what_remains(report: SagaReport, calls: dict[str, str]) -> str:
+    """The sentence about the effects that a rollback has not undone; empty if other sentences of the notice say it."""
+    residuals = [residual.for_customer() for residual in report.residuals]
+    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
+    match report.state:
+        case SagaState.KEPT:
+            return ""
+        case SagaState.COMPENSATED:
+            # We can't promise this if undeclared tools have run, whose effects no undo covers.
+            has_uncovered_tools = report.cause is not None and bool(report.cause.uncovered)
+            return "" if has_uncovered_tools else "Nothing of it remains in effect."
+        case SagaState.PARTLY_COMPENSATED:
+            return f"Not undone: {left}."
+        case SagaState.COMPENSATING:
+            return f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}."
+        case _:
+            return f"Not undone, and left to a person: {left}."
 
 
 async def _calls_of(engine: Engine, report: SagaReport) -> dict[str, str]:
-    """Describe a saga's calls, by their keys; with their arguments if a notice will name any."""
+    """Describe a saga's calls, by their keys. A report has no arguments, so those are read from the history."""
     calls = {step.key: step.tool for step in report.steps}
-    if report.residuals or keeps_calls(report) or any(step.was_undone for step in report.steps):
-        with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
-            # The report of a continued run has the steps of two sagas.
-            for saga_id in {key.saga_id for key in map(parse_key, calls) if key}:
-                steps = await all_steps(await engine.client(), saga_id)
-                calls |= {step.call.step_key: describe_call(step.tool, step.args) for step in steps}
+    notice_names_calls = report.residuals or keeps_calls(report) or any(step.was_undone for step in report.steps)
+    if not notice_names_calls:
+        return calls
+
+    with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
+        # The report of a continued run has the steps of two sagas.
+        saga_ids = {key.saga_id for key in map(parse_key, calls) if key}
+        for saga_id in saga_ids:
+            for step in await all_steps(await engine.client(), saga_id):
+                calls[step.call.step_key] = describe_call(step.tool, step.args)
     return calls
 
 

@@ -1,4 +1,13 @@
-"""What a run has read. Reads make no round trip: what the policy needs from them travels with the next effect."""
+"""Keeps what a run has read, for the policy. Reads make no round trip: what the policy needs travels with an effect.
+
+The policy asks two things about a call's arguments, and both depend on earlier reads::
+
+    find_orders()      returns order_id "A1"       the run now *owns* order/A1
+    read_email()       has ``untrusted_output``    the run is now *tainted*, and the email's text is a *passage*
+    refund("A1", to)   is sent with: order/A1 is owned; the run is tainted; the passages in which ``to`` occurs
+
+So the saga can refuse an id that a model has guessed, and ask a person about a value that a third party has chosen.
+"""
 
 import json
 import re
@@ -7,6 +16,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
@@ -24,9 +34,22 @@ from countermand.saga.policy.taint import Passage, passages_of, said_by_user, so
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
 ).as_tool()
+"""Stands in for a tool that is not declared: a read without any trusted field."""
 
 _FIELD = re.compile(r"""\b(\w++)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
 """A field in the text of a model, a dataclass or a dict, which is how LangChain shows what it can't write as JSON."""
+
+_WORD = re.compile(r"""[^][\s'",]+""")
+"""One item of such a field's value, without the quotes and the brackets of a list."""
+
+
+class _Result(NamedTuple):
+    """A call's result that is not split into passages yet, and whether the run ``was_tainted`` before that call."""
+
+    tool: AnyTool
+    args: JsonValue
+    value: JsonValue
+    was_tainted: bool
 
 
 class Reads:
@@ -44,13 +67,15 @@ class Reads:
         self.has_unsaved_ids = False
         self._tools = tools
         self._tainted = False
+        # The ids that tools have returned, as ``kind/id``. A dict serves as a set that keeps their order.
         self._owned: dict[str, None] = {}
+        # The kinds of ids that come from tools, and the trusted texts in which a model may have found an id.
         self._kinds: set[str] = set()
         self._texts: list[str] = []
-        self._scanned: set[str | None] = set()
+        self._scanned_ids: set[str] = set()
         self._passages: list[Passage] = []
         # Results become passages only when a call has sensitive arguments.
-        self._unsplit = deque[tuple[AnyTool, JsonValue, JsonValue, bool]]()
+        self._unsplit = deque[_Result]()
         self._lock = threading.RLock()
 
     @property
@@ -72,19 +97,29 @@ class Reads:
             # A model wrote what a script returns. The saga itself knows what its calls have returned.
             return
         with self._lock:
-            self._unsplit.append((tool, args, result, self._tainted))
-            self._tainted |= tool.trust.untrusted_output
+            self._unsplit.append(_Result(tool, args, result, was_tainted=self._tainted))
+            if tool.trust.untrusted_output:
+                self._tainted = True
             if failed:
                 return
-            has_fields = isinstance(result, str) and not tool.trust.untrusted_output
-            returned = owned_ids(tool, _fields_in(str(result)) if has_fields else result)
-            if not in_thread and any(id_ not in self._owned for id_ in returned):
-                self.has_unsaved_ids = True
-            self._owned |= dict.fromkeys(returned)
-            # An id that a call only repeats does not show that ids of its kind come from tools.
-            self._kinds |= {id_.partition("/")[0] for id_ in {*returned} - {*used_ids(tool, args)}}
+            self._add_ids(tool, args, result, in_thread=in_thread)
             if not tool.trust.untrusted_output:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
+
+    def _add_ids(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, in_thread: bool) -> None:
+        """Note the ids in a result, and their kinds."""
+        # A text may show an object with ids. In an untrusted text, a third party could have written such a field.
+        if isinstance(result, str) and not tool.trust.untrusted_output:
+            result = _fields_in(result)
+        returned = owned_ids(tool, result)
+        if not in_thread and any(id_ not in self._owned for id_ in returned):
+            self.has_unsaved_ids = True
+        self._owned.update(dict.fromkeys(returned))
+
+        # An id that a call only repeats does not show that ids of its kind come from tools.
+        for id_ in set(returned) - set(used_ids(tool, args)):
+            kind, _, _ = id_.partition("/")
+            self._kinds.add(kind)
 
     def dump_ids(self) -> dict[str, list[str]]:
         """The ids that tools have returned and their kinds, for the process that continues the run."""
@@ -95,7 +130,7 @@ class Reads:
     def load_ids(self, dumped: Mapping[str, Sequence[str]]) -> None:
         """Add what ``dump_ids`` has returned."""
         with self._lock:
-            self._owned |= dict.fromkeys(dumped["owned"])
+            self._owned.update(dict.fromkeys(dumped["owned"]))
             self._kinds.update(dumped["kinds"])
 
     def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
@@ -116,14 +151,15 @@ class Reads:
         """Note the messages that are new.
 
         Args:
-            messages: Those of a task.
-            of_user: Whether the human ones are the user's. A subagent's were written by a model.
-            tainted: Whether an earlier saga of the thread was; its messages may be summarized by now.
+            messages: The messages of a task's state.
+            of_user: Whether the human messages are the user's. A subagent's were written by a model.
+            tainted: Whether an earlier saga of the thread was tainted. Its messages may be summarized by now.
         """
         with self._lock:
-            self._tainted |= tainted
+            if tainted:
+                self._tainted = True
             for place, message in enumerate(messages):
-                if getattr(message, "id", None) in self._scanned:
+                if getattr(message, "id", None) in self._scanned_ids:
                     continue
                 if isinstance(message, ToolMessage):
                     self._add_message(message, messages[:place], in_subgraph=not of_user)
@@ -132,58 +168,82 @@ class Reads:
                     self._texts.append(message.text)
                 else:
                     continue
-                self._scanned |= {message.id} - {None}
+                if message.id is not None:
+                    self._scanned_ids.add(message.id)
 
     def state(self) -> SessionState:
         """Return the taint and the owned ids of all reads, without their text."""
         with self._lock:
-            return SessionState().merged(SessionState(tainted=self._tainted, owned=tuple(self._owned)))
+            return _bounded(SessionState(tainted=self._tainted, owned=tuple(self._owned)))
 
     def state_for(self, tool: AnyTool, args: JsonObject) -> SessionState:
-        """Return only the part of the reads that the policy's verdict on this call depends on."""
+        """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
         with self._lock:
-            self._split_for([tool])
-            owned = [*needed_by_owns(tool, self._owned), *(id_ for id_ in used_ids(tool, args) if id_ in self._owned)]
-            sources = sources_of(tool, args, self._passages)
-            return SessionState().merged(SessionState(tainted=self._tainted, owned=(*owned,), passages=(*sources,)))
+            if tool.trust.sensitive is not None:
+                self._split_results()
+            owned_in_args = [id_ for id_ in used_ids(tool, args) if id_ in self._owned]
+            owned = (*needed_by_owns(tool, self._owned), *owned_in_args)
+            sources = tuple(sources_of(tool, args, self._passages))
+            return _bounded(SessionState(tainted=self._tainted, owned=owned, passages=sources))
 
     def state_for_script(self, tools: Sequence[AnyTool]) -> SessionState:
         """Return the part of the reads that the verdict on any call of these tools can depend on."""
         with self._lock:
-            return self.state().merged(SessionState(passages=(*self._passages,) if self._split_for(tools) else ()))
+            passages: tuple[Passage, ...] = ()
+            if any(tool.trust.sensitive is not None for tool in tools):
+                self._split_results()
+                passages = tuple(self._passages)
+            return self.state().merged(SessionState(passages=passages))
 
-    def _split_for(self, tools: Sequence[AnyTool]) -> bool:
-        """Bring the passages up to date, and return True, if one of the tools has sensitive arguments."""
-        needed = any(tool.trust.sensitive is not None for tool in tools)
-        while needed and self._unsplit:
-            source, given, result, tainted = self._unsplit.popleft()
-            self._passages += passages_of(source, given, result, self._passages, tainted=tainted)
-        return needed
+    def _split_results(self) -> None:
+        """Turn the results that have arrived since the last time into passages, in their order."""
+        while self._unsplit:
+            result = self._unsplit.popleft()
+            self._passages += passages_of(
+                result.tool, result.args, result.value, self._passages, tainted=result.was_tainted
+            )
 
     def _add_message(self, message: ToolMessage, earlier: Sequence[object], *, in_subgraph: bool) -> None:
+        """Note the result in a message, which may be an earlier run's. ``earlier`` has the call that it answers."""
+        has_succeeded = message.status == "success"
         result: JsonValue = message.text
-        with suppress(ValueError):
-            result = json.loads(message.text.removesuffix(ALREADY_DONE)) if message.status == "success" else result
-        calls = (call for answer in reversed(earlier) if isinstance(answer, AIMessage) for call in answer.tool_calls)
-        args = next((call["args"] for call in calls if call["id"] == message.tool_call_id), None)
+        if has_succeeded:
+            with suppress(ValueError):  # Not every result is JSON.
+                result = json.loads(message.text.removesuffix(ALREADY_DONE))
+        args = _arguments_of(message.tool_call_id, earlier)
+
         declared = self._tools.declarations(message.name or "", in_subgraph=in_subgraph)
         tools = declared or [replace(_UNDECLARED, name=message.name or "a tool")]
-        reliable = message.status == "success" and args is not None and len(tools) == 1
+        # No field is trusted unless we know which tool has returned it, and for which arguments.
+        is_reliable = has_succeeded and args is not None and len(tools) == 1
+        if not is_reliable:
+            tools = [replace(tool, trust=replace(tool.trust, trusted_fields=())) for tool in tools]
         for tool in tools:
-            self.add(
-                tool if reliable else replace(tool, trust=replace(tool.trust, trusted_fields=())),
-                args,
-                result,
-                failed=message.status == "error",
-                in_thread=not in_subgraph,
-            )
+            self.add(tool, args, result, failed=message.status == "error", in_thread=not in_subgraph)
+
+
+def _bounded(state: SessionState) -> SessionState:
+    """Cut a state down to its newest ids and passages, so that it fits a request. ``merged`` applies those limits."""
+    return SessionState().merged(state)
+
+
+def _arguments_of(call_id: str, messages: Sequence[object]) -> JsonObject | None:
+    """The arguments of the latest call with this id in some messages; None if they don't have the call."""
+    for message in reversed(messages):
+        if isinstance(message, AIMessage):
+            for call in message.tool_calls:
+                if call["id"] == call_id:
+                    return call["args"]
+    return None
 
 
 def _fields_in(text: str) -> JsonValue:
-    return [{name: re.findall(r"""[^][\s'",]+""", value)} for name, value in _FIELD.findall(text)]
+    """Read the fields of an object from its text: ``Order(id='A1')`` becomes ``[{"id": ["A1"]}]``."""
+    return [{name: _WORD.findall(value)} for name, value in _FIELD.findall(text)]
 
 
 def _contains(text: str, id_: str) -> bool:
+    """Whether a text has an id as a whole word, unlike ``A1`` in ``A12``. The plain search comes first, for speed."""
     return id_ in text and re.search(rf"(?<![\w-]){re.escape(id_)}(?![\w-])", text) is not None
 
 

@@ -42,7 +42,10 @@ RECORDING = "recording/"
 """Precedes a saga's id in the name of the thread that keeps its runs."""
 
 _ANSWER = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
+"""The fields of a model's answer that are recorded."""
+
 _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
+"""The entries of an answer's metadata that say why it has ended, in each provider's words, and what its format is."""
 
 
 class RecordedError(Frozen):
@@ -63,11 +66,13 @@ class RecordedError(Frozen):
     @classmethod
     def of(cls, error: BaseException, already_handled: BaseException | None = None) -> "RecordedError":
         """Describe an exception. ``already_handled`` is the one that the caller was handling, which is no cause."""
+        # The error, and what it wraps, down to the first exception that is no mere wrapper.
         chain: list[BaseException] = []
         for link in causes(error, already_handled):
             chain.append(link)
             if not isinstance(link, ToolException | PartlyDone):
                 break
+
         recorded = None
         for link in reversed(chain):
             recorded = cls(
@@ -142,32 +147,32 @@ class Recorder(BaseCallbackHandler):
     def __init__(self) -> None:
         self.recorded = RecordedRuns()
         self._checkpoint = empty_checkpoint()
+        # The names of the graph's channels, until its first node has shown us their values.
         self._channels: Iterable[str] = ()
+        # By their LangChain runs: the model calls and undeclared tools that are running, and the tools around each run.
         self._models: dict[UUID, ModelCall] = {}
         self._undeclared: dict[UUID | None, ToolCall] = {}
         self._within: dict[UUID | None, tuple[str, ...]] = {}
+        # The latest attempt of each step, by the step's key.
         self._attempts: dict[str, ToolCall] = {}
 
     def begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
-        """Note the arguments of a run."""
+        """Record the arguments of a run. ``given`` is its input."""
         with _never_failing():
-            self._begin(graph, given, config, context)
+            state = cast("Any", given).update if isinstance(given, Command) else given
+            run = {
+                "state": _as_state(state),
+                "resume": _answers_in(cast("object", given)),
+                "configurable": _settings_in(config),
+                "context": context,
+            }
+            self.recorded.inputs.append(RunInput.model_validate(for_recording(run)))
 
-    def _begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
-        resume = cast("Any", given).resume if isinstance(given, Command) else None
-        answers: list[object] = [*resume.values()] if resume and names_interrupts(cast("object", given)) else [resume]
-        settings = {
-            name: value
-            for name, value in config.get("configurable", {}).items()
-            if isinstance(value, str | int | float) and not name.startswith(("__", "checkpoint_", "idempotency_key"))
-        }
-        state = cast("Any", given).update if isinstance(given, Command) else given
-        run = {"state": _as_state(state), "resume": [] if resume is None else answers, "configurable": settings}
-        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | {"context": context})))
-        self._channels = graph.channels if len(self.recorded.inputs) == 1 and isinstance(given, dict) else ()
+            is_first_input = len(self.recorded.inputs) == 1 and isinstance(given, dict)
+            self._channels = graph.channels if is_first_input else ()
 
     async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
-        """Store the run."""
+        """Store the recording as a checkpoint of the saga's own thread. A second save replaces the first."""
         config: RunnableConfig = {"configurable": {"thread_id": f"{RECORDING}{saga_id}", "checkpoint_ns": ""}}
         with _never_failing():
             self._checkpoint["channel_values"] = {"run": self.recorded.model_dump_json()}
@@ -177,15 +182,17 @@ class Recorder(BaseCallbackHandler):
     def watch(self, invocation: Invocation, position: Position) -> Invocation:  # noqa: ARG002 - a replay needs it
         """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
         if invocation.tool.declaration.effect is not Effect.READ:
+            # A replay can't replace the tools around an effect by their results, or the effect would be missing.
             self.recorded.part_of_graph += self._around(invocation)
-        return _Watched(*(getattr(invocation, field.name) for field in fields(Invocation)), recorder=self)
+        values = {field.name: getattr(invocation, field.name) for field in fields(Invocation)}
+        return _Watched(**values, recorder=self)
 
     @contextmanager
     def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
         """Record one attempt of a declared tool.
 
-        The caller runs the tool's code and appends its result to the yielded list, unless the list has a result
-        already.
+        The caller runs the tool's code and appends its result to the yielded list. In a replay, a subclass puts the
+        recorded result in the list first, and the caller then skips the code.
         """
         returned: list[object] = []
         already_handled = sys.exception()
@@ -194,7 +201,9 @@ class Recorder(BaseCallbackHandler):
         except Exception as error:
             self._add_attempt(invocation, step, None, error, already_handled)
             raise
-        if isinstance(result := returned[0], Failed):
+
+        result = returned[0]
+        if isinstance(result, Failed):
             self._add_attempt(invocation, step, None, ToolRefused(result.reason))
         elif not isinstance(result, Pending):  # Its step has the final result.
             self._add_attempt(invocation, step, result, None)
@@ -207,14 +216,17 @@ class Recorder(BaseCallbackHandler):
         error: Exception | None,
         already_handled: BaseException | None = None,
     ) -> None:
+        """Record what the code of a declared tool has returned or raised."""
         with _never_failing():
             kept = None if error else _kept(results_of(invocation), result)
-            args, inside = for_recording(invocation.chosen), self._around(invocation)
-            call = ToolCall(tool=invocation.tool.name, args=args, inside=inside, result=kept)
+            args = for_recording(invocation.chosen)
+            call = ToolCall(tool=invocation.tool.name, args=args, inside=self._around(invocation), result=kept)
             self._add(call, step, error, already_handled)
 
     def _around(self, invocation: Invocation) -> tuple[str, ...]:
-        return self._within.get(invocation.run_manager and invocation.run_manager.parent_run_id, ())
+        """The names of the tools within whose calls this call is made, outermost first."""
+        parent_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
+        return self._within.get(parent_run, ())
 
     @override
     def on_chain_start(
@@ -228,12 +240,22 @@ class Recorder(BaseCallbackHandler):
         **kwargs: Any,
     ) -> None:
         self._within[run_id] = self._within.get(parent_run_id, ())
-        # The first node gets what the thread has kept from earlier runs, too.
-        if self._channels and (metadata or {}).get("langgraph_node", START) != START:
-            channels, self._channels, first = self._channels, (), self.recorded.inputs[0]
-            if isinstance(state := for_recording(_as_state(inputs)), dict) and isinstance(first.state, dict):
-                state = first.state | {name: value for name, value in state.items() if name in channels}
-                self.recorded.inputs[0] = first.model_copy(update={"state": state})
+        node = (metadata or {}).get("langgraph_node", START)
+        if self._channels and node != START:
+            self._complete_first_input(inputs)
+
+    def _complete_first_input(self, node_input: object) -> None:
+        """Add what the thread has kept from earlier runs to the recorded input, since a replay has no such thread.
+
+        The first node's input shows that state.
+        """
+        channels = self._channels
+        self._channels = ()
+        first = self.recorded.inputs[0]
+        state = for_recording(_as_state(node_input))
+        if isinstance(state, dict) and isinstance(first.state, dict):
+            of_thread = {name: value for name, value in state.items() if name in channels}
+            self.recorded.inputs[0] = first.model_copy(update={"state": first.state | of_thread})
 
     @override
     def on_chat_model_start(
@@ -245,8 +267,12 @@ class Recorder(BaseCallbackHandler):
         metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        node, provider = ((metadata or {}).get(name, "") for name in ("langgraph_node", "ls_provider"))
-        self._models[run_id] = ModelCall(node=node, after=new_messages(map(vars, messages[0])), provider=provider)
+        metadata = metadata or {}
+        self._models[run_id] = ModelCall(
+            node=metadata.get("langgraph_node", ""),
+            after=new_messages(vars(message) for message in messages[0]),
+            provider=metadata.get("ls_provider", ""),
+        )
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
@@ -271,8 +297,10 @@ class Recorder(BaseCallbackHandler):
         inputs: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        name, inside = serialized["name"], self._within.get(parent_run_id, ())
+        name = serialized["name"]
+        inside = self._within.get(parent_run_id, ())
         self._within[run_id] = (*inside, name)
+        # A declared tool is recorded by ``attempt``, which sees its code's own result, and not the saga's reply.
         if DECLARED not in (metadata or {}):
             args = for_recording(input_str if inputs is None else inputs)
             self._undeclared[run_id] = ToolCall(tool=name, args=args, inside=inside)
@@ -286,6 +314,7 @@ class Recorder(BaseCallbackHandler):
             message = {"content": vars(output)["content"], "artifact": output.artifact, "status": output.status}
             self._add(call.model_copy(update={"message": for_recording(message)}))
         elif isinstance(output, Command):
+            # The tool steers the graph, so a replay has to run its code.
             self.recorded.part_of_graph.append(call.tool)
         else:
             self._add(call.model_copy(update={"result": _kept(AnyResults(Any), output)}))
@@ -304,18 +333,23 @@ class Recorder(BaseCallbackHandler):
     ) -> None:
         """Record a call. Only the last attempt of a step is kept, since a replay need not wait for retries."""
         if isinstance(error, GraphBubbleUp):
+            # An interrupt or a jump to a parent graph is no outcome of the call.
             return
         if error is not None:
             call = call.model_copy(update={"error": RecordedError.of(error, already_handled)})
+
         calls = self.recorded.tool_calls
-        if step and (earlier := self._attempts.get(step.step_key)):
-            calls.remove(earlier)
-        self._attempts |= {step.step_key: call} if step else {}
+        if step:
+            if earlier := self._attempts.get(step.step_key):
+                calls.remove(earlier)
+            self._attempts[step.step_key] = call
         calls.append(call)
 
 
 @dataclass(frozen=True)
 class _Watched(Invocation):
+    """A call whose code runs within ``Recorder.attempt``."""
+
     recorder: Recorder
 
     @override
@@ -328,6 +362,7 @@ class _Watched(Invocation):
     @override
     async def arun(self, step: StepContext | None) -> object:
         if not is_async(self.tool.wrapped):
+            # That runs ``run`` in a thread, which records the attempt.
             return await super().arun(step)
         with self.recorder.attempt(self, step) as returned:
             if not returned:
@@ -336,11 +371,15 @@ class _Watched(Invocation):
 
 
 def read_runs(store: "BaseCheckpointSaver[Any]", saga_id: str) -> RecordedRuns:
-    """All recorded runs of a saga. It blocks."""
+    """Read all recorded runs of a saga, which may be those of several processes, as one recording. This blocks."""
+    newest_first = list(store.list({"configurable": {"thread_id": f"{RECORDING}{saga_id}"}}))
     whole = RecordedRuns()
-    for saved in reversed([*store.list({"configurable": {"thread_id": f"{RECORDING}{saga_id}"}})]):
-        for name, entries in RecordedRuns.model_validate_json(saved.checkpoint["channel_values"]["run"]):
-            getattr(whole, name).extend(entries)
+    for saved in reversed(newest_first):
+        part = RecordedRuns.model_validate_json(saved.checkpoint["channel_values"]["run"])
+        whole.inputs += part.inputs
+        whole.model_calls += part.model_calls
+        whole.tool_calls += part.tool_calls
+        whole.part_of_graph += part.part_of_graph
     return whole
 
 
@@ -350,16 +389,29 @@ def for_recording(value: object) -> JsonValue:
 
 
 def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> tuple[NewMessage, ...]:
-    """The messages of a prompt, given by their fields, that follow the last answer of a model; without instructions."""
+    """The messages of a prompt that follow the model's last answer, except system messages.
+
+    Args:
+        prompt: The fields of each message.
+        masks: Whether to mask secrets in the texts.
+    """
     new: list[NewMessage] = []
     for message in prompt:
-        if message["type"].lower().startswith("ai"):
+        is_answer = message["type"].lower().startswith("ai")  # A streamed one has the type "AIMessageChunk".
+        if is_answer:
             new.clear()
         elif message["type"] != "system":
-            content, call = (for_recording if masks else as_json)(message["content"]), message.get("tool_call_id") or ""
-            text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
-            new.append(NewMessage(text=text, tool=(call and message.get("name")) or "", call=call))
+            new.append(_as_new_message(message, masks=masks))
     return tuple(new)
+
+
+def _as_new_message(message: Mapping[str, Any], *, masks: bool) -> NewMessage:
+    content = for_recording(message["content"]) if masks else as_json(message["content"])
+    text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
+    call_id = message.get("tool_call_id")
+    if not call_id:
+        return NewMessage(text=text, tool="", call="")
+    return NewMessage(text=text, tool=message.get("name") or "", call=call_id)
 
 
 def kept_answer(answer: BaseMessage) -> JsonObject:
@@ -367,12 +419,15 @@ def kept_answer(answer: BaseMessage) -> JsonObject:
     kept = {name: value for name, value in vars(answer).items() if name in _ANSWER and value}
     metadata: dict[str, Any] = vars(answer)["response_metadata"]
     finish = {name: metadata[name] for name in _FINISH if name in metadata}
-    return cast("JsonObject", as_json(kept | ({"response_metadata": finish} if finish else {})))
+    if finish:
+        kept["response_metadata"] = finish
+    return cast("JsonObject", as_json(kept))
 
 
 def results_of(invocation: Invocation) -> AnyResults:
-    """Keeps all of what a tool returns, even if its saga records only a part."""
-    return AnyResults(result_type(hints_of(code_of(invocation.tool.wrapped)).get("return", Any)))
+    """The codec that records all of what a tool returns. The saga's own may keep only a part, with ``record=``."""
+    annotation = hints_of(code_of(invocation.tool.wrapped)).get("return", Any)
+    return AnyResults(result_type(annotation))
 
 
 @contextmanager
@@ -385,24 +440,51 @@ def _never_failing() -> Generator[None]:
 
 
 def _kept(results: AnyResults, value: object) -> JsonObject:
+    """A result as masked JSON, together with the exact form that restores its Python types, if that has no secret."""
     whole: dict[str, Any] = results.record(value).model_dump(mode="json")
     exact = whole.pop(EXACT_VALUE, None)
     shown = cast("JsonObject", for_recording(whole))
-    # The exact form is encoded, so a secret in it can't be masked.
-    has_secret = shown != whole or any("Secret" in name for name in (exact or ())[2:])
-    return shown if has_secret or not exact else shown | {EXACT_VALUE: exact}
+    if not exact:
+        return shown
+
+    # The exact form is encoded, so a secret in it can't be masked. A ``SecretStr`` hides its value only in the JSON.
+    _encoding, _data, *class_names = exact
+    has_secret = shown != whole or any("Secret" in name for name in class_names)
+    return shown if has_secret else shown | {EXACT_VALUE: exact}
+
+
+def _answers_in(given: object) -> list[object]:
+    """The answers with which a run's input resumes it. Their interrupt ids are dropped, since a replay has others."""
+    resume = cast("Any", given).resume if isinstance(given, Command) else None
+    if resume is None:
+        return []
+    if names_interrupts(cast("object", given)):
+        return list(resume.values())
+    return [resume]
+
+
+def _settings_in(config: RunnableConfig) -> dict[str, object]:
+    """The application's plain values in a run's ``configurable``, without those that only fit this very run."""
+    of_this_run = ("__", "checkpoint_", "idempotency_key")
+    return {
+        name: value
+        for name, value in config.get("configurable", {}).items()
+        if isinstance(value, str | int | float) and not name.startswith(of_this_run)
+    }
 
 
 def _as_state(state: object) -> object:
-    """A state with its messages in the short form that LangGraph accepts."""
+    """A state with its messages as plain dicts, which LangGraph accepts as input. Any other state is left as it is."""
     values = cast("dict[str, Any]", state) if isinstance(state, dict) else getattr(state, "__dict__", None)
-    if values is None or not isinstance(messages := values.get("messages"), list):
+    messages = None if values is None else values.get("messages")
+    if values is None or not isinstance(messages, list):
         return cast("object", state)
-    short = [
-        {name: value for name, value in vars(message).items() if value and "metadata" not in name}
-        | {"content": vars(message)["content"]}
-        if isinstance(message, BaseMessage)
-        else message
-        for message in cast("list[object]", messages)
-    ]
-    return values | {"messages": short}
+    return values | {"messages": [_as_plain_message(message) for message in cast("list[object]", messages)]}
+
+
+def _as_plain_message(message: object) -> object:
+    """A message as a dict, without its metadata and its empty fields. It needs its content even if that is empty."""
+    if not isinstance(message, BaseMessage):
+        return message
+    plain = {name: value for name, value in vars(message).items() if value and "metadata" not in name}
+    return plain | {"content": vars(message)["content"]}

@@ -14,10 +14,7 @@ from langchain_core.tools import ToolException
 
 from countermand.agents.calls.langgraph_internals import is_pause
 from countermand.agents.calls.tool_code import Attempt
-from countermand.saga.model.errors import (
-    ToolError,
-    ToolRefused,
-)
+from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Queued
@@ -35,11 +32,15 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
     if dry_run and not definition.script_tools:
         return _simulated(invocation, recorded)
     if definition.tool.outbox:
+        # A queued call has not run yet, and so has no result of the tool's own type.
         return _as_content(invocation, recorded if call_id else Queued())
     if definition.script_tools or (definition.on_worker and call_id):
+        # A script's result has no type. And a model needs only the JSON of a worker's result.
         return recorded
+
     result = definition.results.restore(load(definition.tool.result, recorded))
-    if (message := message_in(result)) and call_id:
+    message = message_in(result)
+    if message and call_id:
         # A model that was asked again has given the call another id.
         message.tool_call_id = call_id
     if _returns_pair(invocation) and isinstance(result, list | tuple):
@@ -55,14 +56,18 @@ def refusal(invocation: Invocation, attempt: Attempt, error: str, *, warning: st
         invocation: The call.
         attempt: What the tool's code did, if it ran.
         error: The refusal in the saga's words.
-        warning: Is added for a model.
+        warning: A text to add for a model.
     """
     call_id = invocation.call_id
     if call_id is None and attempt.refused:
         return attempt.refused[0]
+    # The tool's own ``interrupt()`` has to reach the graph, also from a model's call.
     if call_id is None or is_pause(attempt.raised):
         raise attempt.raised or ToolRefused(error)
-    if attempt.refused and (message := message_in(attempt.refused[0])):
+
+    message = message_in(attempt.refused[0]) if attempt.refused else None
+    if message:
+        # The tool has built its own message, perhaps within a ``Command``. We keep that, and only amend it.
         message.content = masked_refusal(message.text) + warning
         message.status = "error"
         return attempt.refused[0]
@@ -82,12 +87,19 @@ def with_repeat_note(invocation: Invocation, result: object) -> object:
 
 
 def _text_of_refusal(invocation: Invocation, attempt: Attempt, error: str) -> str:
-    handler = invocation.tool.handle_tool_error
-    if isinstance(attempt.raised, ToolException) and not isinstance(handler, bool | None):
-        return text_of(handler(attempt.raised)) if callable(handler) else handler
+    """The text that a model gets for a refusal: the tool's own words if there are any, or else the saga's ``error``."""
+    if isinstance(attempt.raised, ToolException):
+        # LangChain would apply the tool's ``handle_tool_error``: a function or a text. A bool has no words of its own.
+        handler = invocation.tool.handle_tool_error
+        if callable(handler):
+            return text_of(handler(attempt.raised))
+        if isinstance(handler, str):
+            return handler
     if isinstance(attempt.meaning, ToolRefused):
         return str(attempt.meaning)
-    return text_of(attempt.refused[0]) if attempt.refused else error
+    if attempt.refused:
+        return text_of(attempt.refused[0])
+    return error
 
 
 def _simulated(invocation: Invocation, recorded: JsonObject) -> object:
@@ -106,4 +118,5 @@ def _returns_pair(invocation: Invocation) -> bool:
 
 
 def _as_content(invocation: Invocation, content: object) -> object:
+    """Give a value the shape that LangChain expects of the tool: with an empty artifact, if the tool returns pairs."""
     return (content, None) if _returns_pair(invocation) else content
