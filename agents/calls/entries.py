@@ -23,7 +23,7 @@ from enum import StrEnum
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.approvals import Answer, Edit, Question, Verdict
-from countermand.agents.calls.positions import HANDLER, Position, without_numbers
+from countermand.agents.calls.positions import HANDLER, Position, first_difference, without_numbers
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Text
@@ -41,29 +41,35 @@ class Entry(BaseModel):
     """One call in the memo.
 
     Attributes:
-        args: The digest of its arguments; empty if they were invalid.
-        held_by: The tasks within a ``@task`` or a subgraph that have made it, and whose results may be used again.
-        job: The digest of the human messages of the subagent whose model has asked for it.
-        made: When it was last made, by the clock that dates the run's checkpoints.
-        call_ids: The ids that models have given to it and its repeats. They only connect it with their messages.
+        identity: The call's name in the saga, which all its repeats share.
+        position: The task that has made or claimed the call last.
+        args: The digest of the arguments; empty if they were invalid.
+        made: When the call was last made, by the clock that dates the run's checkpoints.
+        held_by: The tasks within a ``@task`` or a subgraph that have made the call, and whose stored results may be
+            used again.
+        job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
+        call_ids: The ids that models have given to the call and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
         mismatched: The names in which the arguments differed from the tool's parameters, as with ``**kwargs``.
-        state: A digest of each field of the graph's state that its tool has got.
-        may_differ: The arguments in which it may differ from a refused call that it replaces.
-        after: The refused calls of its tool to which it can be a reaction.
-        skips: The effects that the graph had forgotten when it first made this call, except those of parallel tasks.
-        interrupts: How many answers the tool's own code has used.
-        pivots: It is irreversible, and not queued.
-        queued: It waits in the outbox for the commit.
-        shared: Every process of its release has its tool. One that lacks the tool can't continue its run.
-        locks: It takes a lock, or may.
-        released: The graph has lost its result, and has to make the call again.
-        superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
-        excused: Its refusal is left to the agent or block that made it.
-        committed_in: The earlier saga that has committed it, if the run is replayed.
-        question: Its last request for approval.
+        state: A digest of each field of the graph's state that the tool has got.
+        may_differ: The arguments in which the call may differ from a refused call that it replaces.
+        after: The identities of the tool's refused calls to which this call can be a reaction.
+        skips: The identities of the effects that were lost, and not yet repeated, when this call was first made.
+        interrupts: How many answers the tool's own code has got from ``interrupt()``.
+        pivots: The call is irreversible, and not queued.
+        queued: The call waits in the outbox for the commit.
+        shared: Every process of the call's release has the tool. A process that lacks it can't continue the run.
+        locks: The call takes a lock, or may.
+        released: The graph no longer has the call's result, and has to make the call again.
+        superseded: The call does not count at the run's end: it is a read, ``once_per`` has found it done before, or
+            it was refused and then tried again.
+        excused: A refusal of the call rolls nothing back, by the ``rollback`` option of the code that made it.
+        committed_in: The earlier saga that has the call's result, if the run is replayed or continued.
+        question: The call's last request for approval.
         answers: The answers to its requests. An edit may be followed by another request.
+        running: A caller in this process waits for the call.
+        refusal: Why the call was refused; empty if it was not.
     """
 
     identity: str
@@ -98,28 +104,32 @@ class Entry(BaseModel):
 
     @property
     def done(self) -> bool:
-        """Whether it has a result, or may have its effect at any time."""
+        """Whether the call has a result, or may have its effect at any time."""
         return self.status is not Status.NO_EFFECT
 
     @property
     def has_result(self) -> bool:
-        """Whether a repeat gets its result at once."""
+        """Whether a repeat of the call gets a result at once."""
         return self.status is Status.HAS_RESULT
 
     @property
     def is_refused(self) -> bool:
-        """Whether it has ended without an effect, and was not tried again."""
+        """Whether the call has ended without an effect, and was not tried again. An interrupted call counts too."""
         return not (self.done or self.running or self.superseded or self.released)
 
     def differences(self, other: "Entry") -> set[str]:
-        """The arguments in which two calls differ."""
-        return {name for name, _ in self.values.items() ^ other.values.items()}
+        """The names of the arguments in which two calls differ, including those that only one of them has."""
+        names = self.values.keys() | other.values.keys()
+        return {name for name in names if self.values.get(name) != other.values.get(name)}
 
     def check_state(self, state: dict[str, str]) -> None:
-        """Note the digests of the state that the call reads. A field that no checkpoint keeps may be missing.
+        """Check that a repeat of the call reads the same state as before, and note the digests of that state.
+
+        With another state it is really another call, which must get neither the first one's result nor its approval.
+        A field that is missing now is no change, since checkpoints don't keep every field.
 
         Raises:
-            CountermandError: The call has a result or a request for approval, and that was for another state.
+            CountermandError: The call has a result or a request for approval, and the state has changed since.
         """
         changed = sorted(name for name, value in state.items() if self.state.get(name) != value)
         if changed and (self.done or self.question):
@@ -130,7 +140,10 @@ class Entry(BaseModel):
         self.state = self.state | state
 
     def take(self, decisions: Mapping[str, Verdict | Edit]) -> None:
-        """Keep the first answer to the question that this call has asked last. ``decisions`` are by interrupt id."""
+        """Take the answer to this call's last question out of a resumed run's ``decisions``, by interrupt id.
+
+        Only the first answer to a question counts, so a repeated resume can't turn a rejection into an approval.
+        """
         question = self.question
         if question is None or any(earlier.question == question for earlier in self.answers):
             return
@@ -152,7 +165,7 @@ class Entry(BaseModel):
     def answer(self, *, has_result: bool, refusal: str) -> None:
         """Record the saga's reply. A call that has interrupted its run has neither a result nor a refusal."""
         if has_result and self.refusal:
-            # The stored results of other tasks have its earlier refusal, and know nothing of its effect.
+            # The call was refused before. The stored results of other tasks have that refusal, and not this effect.
             self.drop_holders(lambda holder: holder != self.position)
         self.status = Status.HAS_RESULT if has_result else Status.NO_EFFECT
         self.refusal = refusal
@@ -175,7 +188,10 @@ class Entry(BaseModel):
         self.released = True
 
     def abandon(self) -> None:
-        """Release the call, because the code that made it has failed. A refusal stays a refusal."""
+        """Release the call, because the code that made it has failed and will store no result.
+
+        A refused call is not released, so that its refusal still counts if nothing tries it again.
+        """
         if self.done or self.running:
             self.await_repeat()
         self.drop_holders(lambda holder: holder == self.position)
@@ -188,47 +204,61 @@ class Entry(BaseModel):
     def claim(self, position: Position) -> None:
         """Record that the task at a position makes the call now, or has a stored result which includes it."""
         if without_numbers(position) != without_numbers(self.position):
-            # The answers that the call has used are those of another task.
+            # Another task takes the call over. It never got the answers to the tool's questions, so it must skip none.
             self.interrupts = 0
         self.position = position
         self.released = False
+        # Only a child has a stored result that a task which runs again can get.
         if len(position) > 1 and position not in self.held_by:
             self.held_by = (*self.held_by, position)
 
     def release(self, is_lost: Callable[[Position], bool]) -> None:
-        """Release the call if the result of its task is lost for good, as ``is_lost`` says of a position."""
+        """Release the call if its task's result is lost for good, and drop the holders whose results are lost too."""
         if is_lost(self.position):
             self.await_repeat()
         self.drop_holders(is_lost)
 
     def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:
-        """Forget the holders whose results will not be used again."""
+        """Drop the holders whose results will not be used again."""
         self.held_by = tuple(holder for holder in self.held_by if not is_lost(holder))
 
 
 def without_alternative(entries: list[Entry]) -> list[Entry]:
     """Return the refused calls that no later call has replaced.
 
-    Each refusal is matched with the most similar later call that succeeded or is running. One such call can replace
-    several refusals only if each of them followed the previous ones.
+    Say ``book("Ritz")`` is refused and ``book("Plaza")`` succeeds. If the tool declares its hotel as an alternative,
+    the second call replaces the first. Each refusal is matched with the most similar call that can replace it.
     """
     successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
-    replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
+    replaced_by: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
 
-    for refusal in (entry for entry in entries if entry.is_refused):
-        candidates = [
-            success
-            for success in successes
-            if refusal.identity in success.after
-            and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
-            # A call with invalid arguments is superseded by the next try. No call is an alternative to it.
-            and refusal.args
-            and refusal.differences(success) <= success.may_differ
-        ]
-        closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
-        (replaced[closest.identity] if closest else unmatched).append(refusal)
+    for refusal in entries:
+        if not refusal.is_refused:
+            continue
+        candidates = [each for each in successes if _can_replace(each, refusal, replaced_by[each.identity])]
+        if candidates:
+            closest = _most_similar(candidates, refusal)
+            replaced_by[closest.identity].append(refusal)
+        else:
+            unmatched.append(refusal)
     return unmatched
+
+
+def _can_replace(success: Entry, refusal: Entry, already_replaced: list[Entry]) -> bool:
+    """Whether a successful call is an alternative to a refused one, in addition to those that it has replaced."""
+    if refusal.identity not in success.after:
+        return False
+    if not refusal.args:
+        # A call with invalid arguments is superseded by the next try. No call is an alternative to it.
+        return False
+    # One booking can end a chain of tries: Ritz, then Savoy, then Plaza. It can't replace two parallel bookings.
+    continues_chain = all(earlier.identity in refusal.after for earlier in already_replaced)
+    return continues_chain and refusal.differences(success) <= success.may_differ
+
+
+def _most_similar(candidates: list[Entry], call: Entry) -> Entry:
+    return min(candidates, key=lambda candidate: len(call.differences(candidate)))
 
 
 def fingerprint_of(args: JsonObject | None) -> str:
@@ -237,11 +267,19 @@ def fingerprint_of(args: JsonObject | None) -> str:
 
 
 def follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
-    """Return True if ``later`` ran after ``earlier``, not in parallel, and so can be a reaction to its outcome."""
-    for level, other in zip(later.position, earlier.position, strict=False):
-        if level.graph != other.graph:
-            # Another run, such as one of a batch, has not seen the refusal.
-            return later.args == earlier.args
-        if level != other:
-            return (level.step, level.path.startswith(HANDLER)) > (other.step, other.path.startswith(HANDLER))
-    return not (by_model and later.position)
+    """Whether ``later`` ran after ``earlier``, and not in parallel, so that it can be a reaction to that outcome."""
+    apart = first_difference(later.position, earlier.position)
+    if apart is None:
+        # One task has made both. Its own code makes one call after the other, but the calls of a model's message are
+        # parallel. In a block, which has no position, they may be those of several messages.
+        is_in_graph = bool(later.position)
+        return not (by_model and is_in_graph)
+
+    own, theirs = apart
+    if own.graph != theirs.graph:
+        # Another graph run, such as one of a batch, has not seen the refusal. It can only be trying the same call.
+        return later.args == earlier.args
+    if own.step != theirs.step:
+        return own.step > theirs.step
+    # Within one superstep, only an error handler comes after another task.
+    return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)

@@ -140,11 +140,10 @@ class Reads:
         contains this one.
         """
         with self._lock:
-            guessed = {
-                field: kind
-                for field, kind, id_ in id_fields(tool, args)
-                if kind in self._kinds and not any(_contains(text, id_) for text in self._texts)
-            }
+            guessed: dict[str, str] = {}
+            for field, kind, id_ in id_fields(tool, args):
+                if kind in self._kinds and not any(_contains(text, id_) for text in self._texts):
+                    guessed[field] = kind
         return tool.with_argument_ids(guessed) if guessed else tool
 
     def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:

@@ -38,7 +38,7 @@ class Agent(NamedTuple):
     """A node that calls a model, or a middleware that can end an agent.
 
     Attributes:
-        path: The names of the nodes and tools that lead to it, as in ``tools/research/model``.
+        path: The names of the nodes and tools that lead to the node, as in ``tools/research/model``.
         name: The name that ``create_agent`` was given. One tool may run several agents.
     """
 
@@ -50,11 +50,11 @@ class Stop(Frozen):
     """An agent's work has ended early.
 
     Attributes:
-        agent: The node at which it has ended.
+        agent: The node at which the work has ended.
         position: That node's task.
         reason: What has happened, as part of a sentence.
-        may_be_retried: Whether other code is expected to go on with the work. That code has got an error, or calls
-            to answer; or it has to repeat the agent's effects, which shows that it is a retry.
+        may_be_retried: Whether other code is expected to continue the work. That is so if the code has got an error
+            or calls to answer, or if it has to repeat the agent's effects, which would show that it is a retry.
     """
 
     agent: Agent
@@ -64,7 +64,7 @@ class Stop(Frozen):
 
     @property
     def advice(self) -> str:
-        """The declaration with which it would not count."""
+        """Tells the developer with which declaration this stop would not keep the saga from committing."""
         return f"if the work is complete when that happens, pass wrap(may_end_early=[{self.agent.path!r}])"
 
     def is_in_graph_of(self, position: Position) -> bool:
@@ -77,15 +77,19 @@ class Stop(Frozen):
             return False
         apart = first_difference(position, self.position)
         if apart is None:
+            # The same task runs again.
             return True
         own, stopped = apart
         if own.graph != stopped.graph or own.graph == CALLED:
             # One node or block runs both. The second may be a retry, or another agent with nodes of the same names.
             return self.may_be_retried
+        # Within one graph, a later superstep continues the work, and a parallel branch has work of its own.
         return not are_parallel(position, self.position)
 
 
 class _Note(Frozen):
+    """The state of ``Unfinished``, as the saga stores it."""
+
     stops: tuple[Stop, ...] = ()
     midway: tuple[Agent, ...] = ()
     waiting: tuple[tuple[Position, str], ...] = ()
@@ -98,7 +102,7 @@ class Unfinished:
 
     Attributes:
         stops: The agents that have ended early.
-        continued: Those that this process has seen taken up again.
+        continued: The stops whose work this process has seen taken up again.
     """
 
     def __init__(self) -> None:
@@ -112,7 +116,7 @@ class Unfinished:
         self._lock = threading.Lock()
 
     def dump(self) -> JsonObject:
-        """Its state as a note; empty if nothing is unfinished."""
+        """The state as a note for the saga; empty if nothing is unfinished."""
         with self._lock:
             note = _Note(
                 stops=self.stops,
@@ -139,7 +143,7 @@ class Unfinished:
             self.stops = (*self.stops, stop)
 
     def take_up(self, agent: Agent, position: Position) -> None:
-        """Record that an agent works again, at this position."""
+        """Record that an agent works at this position, and remove the stops whose work it continues."""
         with self._lock:
             continued = [stop for stop in self.stops if stop.is_continued_by(agent, position)]
             self.stops = tuple(stop for stop in self.stops if stop not in continued)
@@ -154,7 +158,10 @@ class Unfinished:
         self._allow_retry(lambda position: is_within(position, parent, graph))
 
     def leave_children(self, parent: Position, is_left: Callable[[Child], bool]) -> None:
-        """Record that some children of a task will not go on, since it runs others in their place."""
+        """Record that a task runs other children in place of some earlier ones.
+
+        The new children may continue the agents that have stopped in the old ones, whose tasks no longer wait.
+        """
 
         def is_in_left_child(task: Position) -> bool:
             child = child_of(_without_steps(parent), _without_steps(task))
@@ -165,6 +172,7 @@ class Unfinished:
             self._waiting = {task: path for task, path in self._waiting.items() if not is_in_left_child(task)}
 
     def _allow_retry(self, is_retried: Callable[[Position], bool]) -> None:
+        """Set ``may_be_retried`` on the stops at some positions."""
         with self._lock:
             self.stops = tuple(
                 stop.model_copy(update={"may_be_retried": True}) if is_retried(stop.position) else stop
@@ -184,7 +192,10 @@ class Unfinished:
         return agent in self._midway
 
     def set_asked(self, agent: Agent, tools: Iterable[str]) -> None:
-        """Record the tools with effects that an agent's last answer calls. The run may pause before it makes a call."""
+        """Record the tools with effects that an agent's last answer calls.
+
+        The run may pause before it makes those calls. A release that lacks one of the tools must then not resume it.
+        """
         with self._lock:
             self._asked.pop(agent, None)
             if names := tuple(sorted(set(tools))):
@@ -213,9 +224,13 @@ class Unfinished:
 
     @property
     def waits_in_subgraph(self) -> bool:
-        """Whether a task of a subgraph waits. Only the outermost graph shows its nodes before they run."""
+        """Whether a task of a subgraph waits.
+
+        Only this note can then reveal that a release has renamed its node. The nodes of the outermost graph can be
+        checked against the checkpoint before the run is resumed.
+        """
         with self._lock:
-            return any(level.graph != CALLED for task in self._waiting for level in task[1:])
+            return any(_is_in_subgraph(task) for task in self._waiting)
 
     def task_paused(self, position: Position, path: str) -> None:
         """Record that a task has paused the run."""
@@ -225,18 +240,26 @@ class Unfinished:
     def task_started(self, position: Position) -> None:
         """Record that a task runs. If it has paused the run, it no longer waits."""
         with self._lock:
-            self._waiting.pop(_without_steps(position), None)
-            # Only its node is known of a task that a breakpoint has stopped. Its error handler may go on in its place.
-            node = position[-1]._replace(path=position[-1].node.removeprefix(HANDLER))
-            self._waiting.pop(_without_steps((*position[:-1], node)), None)
-            # A node may fail while one of its children pauses.
             started = _without_steps(position)
+            self._waiting.pop(started, None)
+
+            # Of a task that a breakpoint has stopped, only the name of its node was recorded. The task that starts may
+            # be that node, or its error handler.
+            level = started[-1]
+            by_node_only = level._replace(path=level.node.removeprefix(HANDLER))
+            self._waiting.pop((*started[:-1], by_node_only), None)
+
+            # A node may fail while one of its children pauses. Once its error handler runs, that child no longer waits.
             self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
 
     def dismiss_waiting(self, run: str) -> None:
         """Record that a run no longer waits for the tasks that have paused it."""
         with self._lock:
             self._waiting = {task: path for task, path in self._waiting.items() if task[0].graph != run}
+
+
+def _is_in_subgraph(position: Position) -> bool:
+    return any(level.graph != CALLED for level in position[1:])
 
 
 def _without_steps(position: Position) -> Position:
