@@ -140,11 +140,12 @@ class Reads:
         contains this one.
         """
         with self._lock:
-            guessed: dict[str, str] = {}
-            for field, kind, id_ in id_fields(tool, args):
-                if kind in self._kinds and not any(_contains(text, id_) for text in self._texts):
-                    guessed[field] = kind
+            guessed = {field: kind for field, kind, id_ in id_fields(tool, args) if self._is_guessed(kind, id_)}
         return tool.with_argument_ids(guessed) if guessed else tool
+
+    def _is_guessed(self, kind: str, id_: str) -> bool:
+        """Whether ids of this kind come from tools, but no trusted text that the run has read contains this one."""
+        return kind in self._kinds and not any(_contains(text, id_) for text in self._texts)
 
     def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:
         """Note the messages that are new.

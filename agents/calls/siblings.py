@@ -173,6 +173,7 @@ class Siblings:
     def _before(self, call: Sibling) -> list[Sibling]:
         """The calls that precede a call. The order is that of the message, except that each follows what it needs."""
         ordered: list[Sibling] = []
+        # A topological sort, which stops at the call.
         left = [*self._calls]
         while True:
             ready = [one for one in left if not any(one.needs(other) for other in left)]
