@@ -124,7 +124,7 @@ class Guard:
         self.spending.follow_release(self.policy.limits, new_names)
 
     def check_policy(self) -> None:
-        """Raise ``SagaFailed`` if the policy has a rule for an unknown tool."""
+        """Raise ``SagaFailed`` if a rule names an unknown tool. A misspelled name would leave its tool unguarded."""
         if unknown := self.policy.ruled_tools - self._tools.keys():
             message = f"the policy has a rule for the unknown tool {min(unknown)!r}: correct its name"
             raise SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
@@ -134,6 +134,7 @@ class Guard:
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
             allowed = self._allowed_tool(tool)
+            # An instance of the tool's own model was validated when it was built. Anything else is parsed now.
             if isinstance(args, dict) or not isinstance(args, allowed.args):
                 args = parse_arguments(allowed.args, given, dry_run=self.is_dry_run)
             call = Call(allowed, stored_arguments(args), caller)
@@ -301,6 +302,7 @@ class Guard:
         if all(payment.outcome is not None for payment in payments):
             return
         earlier = [payment for payment in payments if payment.no < admitted.step.no]
+        # A queued payment has no outcome before the commit, so waiting for that would never end.
         await workflow.wait_condition(lambda: all(payment.outcome or payment.queued for payment in earlier))
 
     async def _wait_for_earlier_effects(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> None:
@@ -316,6 +318,7 @@ class Guard:
             return
 
         await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in not_started))
+        # An irreversible step would make the saga final, although a part of it has failed.
         if step.irreversible and any(other.outcome is Outcome.REFUSED for other in not_started):
             admitted.refuse(PARALLEL_FAILED)
 
@@ -334,7 +337,7 @@ class Guard:
         return True
 
     def remember(self, call: Call, result: JsonValue) -> None:
-        """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
+        """Note that the session has read a result. Later calls may use the result's ids; its text may taint them."""
         tool = call.tool
         passages: list[Passage] = []
         if self.follows_values:
@@ -527,5 +530,6 @@ class Guard:
 
 
 def _pays(payment: Step | Call, call: Call) -> bool:
+    """Whether ``payment`` is a call of the tool that ``call`` is ``paid_by``, for the same purchase."""
     same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
     return payment.tool.name == call.tool.paid_by and same_purchase
