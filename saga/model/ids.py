@@ -1,11 +1,16 @@
-"""The ids that a saga derives: the idempotency keys of its steps, and the ids of the workflows that belong to it."""
+"""The ids that a saga derives: the idempotency keys of its steps, and the ids of the workflows that belong to it.
+
+Step 3 of the saga ``order-7`` has a key such as ``order-7:1a2b3c4d:3``. The middle part is the *execution*: Temporal
+lets a closed workflow's id be used again, and the second ``order-7`` must not repeat the keys of the first.
+"""
 
 import re
 from typing import NamedTuple
 
 from pydantic import JsonValue
 
-KEY, ORIGINAL_KEY = "idempotency_key", "original_key"
+KEY = "idempotency_key"
+ORIGINAL_KEY = "original_key"
 """Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
 
 _STEP_KEY = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
@@ -53,9 +58,9 @@ SWARM_QUEUE = "-swarm"
 """Ends the name of the task queue on which an application runs its batches."""
 
 
-RESERVED = frozenset(
-    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, SWARM, REQUEST))}
-)
+_RESERVED_PREFIXES = (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, SWARM, REQUEST)
+
+RESERVED = frozenset({"countermand", "page", *(prefix.removesuffix("/") for prefix in _RESERVED_PREFIXES)})
 """Names forbidden for batches and conversations: their sagas' ids could collide with those of internal workflows."""
 
 
@@ -82,7 +87,9 @@ def execution_of(original_run_id: str) -> str:
 def parse_key(key: str) -> StepKey | None:
     """The parts of a step's key; None if it is not one of Countermand's."""
     parts = _STEP_KEY.fullmatch(key)
-    return StepKey(parts["saga"], parts["execution"] or "", int(parts["no"])) if parts else None
+    if parts is None:
+        return None
+    return StepKey(parts["saga"], parts["execution"] or "", int(parts["no"]))
 
 
 def without_execution(key: str) -> str:
@@ -101,7 +108,10 @@ def is_original_key(name: str) -> bool:
 
 
 def find_idempotency_key(args: JsonValue) -> str | None:
-    """The path of the first idempotency key in a call's arguments, at any depth, or None."""
+    """The path of the first idempotency key in a call's arguments, at any depth, or None.
+
+    The policy refuses such a call: a model that makes up a new key for each retry would repeat the effect.
+    """
     todo: list[tuple[str, JsonValue]] = [("", args)]
     while todo:
         path, value = todo.pop()

@@ -119,7 +119,9 @@ class Execution:
 
     def __post_init__(self) -> None:
         """Reject limits under which no attempt could be made."""
-        if isinstance(self.after, str) or not all(type(name) is str for name in self.after):
+        # A single string is a sequence of strings too, and would be read as one tool for each letter.
+        has_tool_names = not isinstance(self.after, str) and all(type(name) is str for name in self.after)
+        if not has_tool_names:
             raise ToolDeclarationError(f"after is {self.after!r}: pass the names of tools, as in after=('charge',)")
         for name, timeout in (("timeout", self.timeout), ("undo_timeout", self.undo_timeout)):
             if timeout is not None and timeout <= timedelta():

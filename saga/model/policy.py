@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
+from itertools import chain
 from operator import not_
 from typing import Annotated, Literal, Self, TypeVar
 
@@ -32,7 +33,8 @@ def in_major_units(amount: int, currency: str) -> str:
     digits = _DIGITS.get(currency, 2)
     whole, rest = divmod(abs(amount), 10**digits)
     fraction = f".{rest:0{digits}d}" if digits else ""
-    return f"{'-' if amount < 0 else ''}{whole:,}{fraction} {currency.upper()}"
+    sign = "-" if amount < 0 else ""
+    return f"{sign}{whole:,}{fraction} {currency.upper()}"
 
 
 def in_minor_units(amount: Decimal, currency: str) -> Decimal:
@@ -67,7 +69,7 @@ class Limit(Frozen):
 
     @property
     def is_set(self) -> bool:
-        """Whether it limits anything."""
+        """Whether the limit restricts anything."""
         return self.count is not None or self.money is not None
 
 
@@ -139,11 +141,15 @@ class Policy(Frozen):
     @property
     def ruled_tools(self) -> set[str]:
         """The tools that a rule names. A misspelled name would leave its tool without the rule."""
-        groups = (self.limits.tools, *self.limits.agents.values(), self.approvals, *self.all_or_none)
-        return {tool for group in groups for tool in group}
+        tools = {*self.limits.tools, *self.approvals}
+        for limits_by_tool in self.limits.agents.values():
+            tools.update(limits_by_tool)
+        for group in self.all_or_none:
+            tools.update(group)
+        return tools
 
     def renamed(self, new_names: Mapping[str, str]) -> Self:
-        """Return the same rules for tools that were renamed. ``new_names`` has their names by their former ones."""
+        """Return the same rules for tools that were renamed. ``new_names`` maps each former name to the new name."""
 
         def names(tools: tuple[str, ...]) -> tuple[str, ...]:
             return tuple(new_names.get(tool, tool) for tool in tools)
@@ -165,14 +171,18 @@ class Policy(Frozen):
 
         Say a release adds the tool ``refund``, and an approval for it. A saga that began before must ask, too.
         """
+        by_tool = later.limits.tools | self.limits.tools
+
         by_agent = {agent: dict(limits) for agent, limits in self.limits.agents.items()}
         for agent, limits in later.limits.agents.items():
             for tool, limit in limits.items():
+                # If a tool has limits by agent already, adding an agent would open the tool to that agent.
                 if not self.limits.agents_of(tool):
                     by_agent.setdefault(agent, {})[tool] = limit
-        by_tool = later.limits.tools | self.limits.tools
-        grouped = {tool for group in self.all_or_none for tool in group}
-        new_groups = [group for group in later.all_or_none if grouped.isdisjoint(group)]
+
+        already_grouped = set(chain.from_iterable(self.all_or_none))
+        new_groups = [group for group in later.all_or_none if already_grouped.isdisjoint(group)]
+
         changes = {
             "limits": self.limits.model_copy(update={"tools": by_tool, "agents": by_agent}),
             "approvals": later.approvals | self.approvals,
