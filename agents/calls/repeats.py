@@ -44,6 +44,7 @@ from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.requests import Request, start_once
+from countermand.tools.langchain import namesakes
 
 
 @dataclass
@@ -70,7 +71,7 @@ class FirstOutcome:
 
     def reply_to(self, tool: AnyTool, args: JsonObject) -> Reply:
         """The recorded outcome of a call. Raises ``IdempotencyError`` if the first request did not make that call."""
-        step = next((step for step in self.steps if step.tool == tool.name and step.args == args), None)
+        step = next((step for step in self.steps if _is_call(step, tool.name, args)), None)
         if step is None:
             raise IdempotencyError(self.key)
 
@@ -251,6 +252,11 @@ def _as_residual(step: StepReport) -> Residual:
     return Residual(step_no=step.no, key=step.key, tool=step.tool, message=message, status=status)
 
 
+def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
+    """Whether a step is a call of this tool with these arguments, also if a release has renamed the tool since."""
+    return namesakes.current_name(step.tool) == tool and step.args == args
+
+
 def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
     """Whether the call of a residual may be made again: no effect is known to remain, and the saga only checks."""
     if residual.status is ResidualStatus.WATCHING:
@@ -280,12 +286,12 @@ class Remains:
                 tools = await tools_for(client, saga_id)
                 left = {each.key for each in saga.residuals if not _can_be_repeated(each, tools.find(each.tool))}
                 self.calls += [step for step in saga.steps if step.call.step_key in left]
-        self.tools.update(step.tool for step in self.calls)
+        self.tools.update(namesakes.current_name(step.tool) for step in self.calls)
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
         for step in self.calls:
-            if step.tool == tool and step.args == args:
+            if _is_call(step, tool, args):
                 saga_id = step.call.saga_id
                 return f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"
         return ""

@@ -40,6 +40,7 @@ from countermand.saga.model.ids import RUN
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
+from countermand.tools.langchain import namesakes
 
 
 class Joining:
@@ -396,7 +397,7 @@ class Joining:
     async def _guard_remaining_effects(self, stamp: Stamp) -> None:
         """Keep the run from repeating an effect that a fork or an unfinished rollback has left in place."""
         transaction = self._transaction
-        transaction.remains.tools.update(stamp.asks)
+        transaction.remains.tools.update(map(namesakes.current_name, stamp.asks))
         # The effects of the saga that this run finishes are its own.
         unresolved = set(stamp.unresolved) - {stamp.finishes}
         if unresolved:

@@ -6,7 +6,7 @@ idempotency key, and a key names its saga and step. ``reconcile`` looks up each 
 and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import Enum, StrEnum, auto
 
@@ -94,6 +94,9 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     """Compare the effects that the ``known`` tools list with the sagas. See ``reconcile``."""
     began = datetime.now(UTC)
     tools = tools_of(client)
+    new_names = _new_names(known)
+    # Under its former name, a tool would list the same effects again.
+    known = [tool for tool in known if tool.name not in new_names]
     listing_tools = {tool.name for tool in known if tool.monitoring.list_effects is not None}
     async with tools.connected():
         listed = await _list_effects(known)
@@ -105,7 +108,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     expired_ids = {saga_id for saga_id in named_by_effects - sagas.keys() if await why_gone(client, saga_id)}
     foreign = {saga.id: saga for saga in sagas.values() if _is_foreign(saga, tools, own_queues)}
     left_out = expired_ids | foreign.keys()
-    sagas = {saga.id: saga for saga in sagas.values() if saga.id not in foreign}
+    sagas = {saga.id: _renamed(saga, new_names) for saga in sagas.values() if saga.id not in foreign}
     effects = {name: effect for name, effect in listed.items() if _saga_id_in(effect.key) not in left_out}
 
     used = _names_of_used_tools(sagas.values(), tools)
@@ -131,6 +134,22 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
         foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
     )
+
+
+def _new_names(tools: Iterable[AnyTool]) -> dict[str, str]:
+    """Return the names of the renamed tools, by their former names."""
+    new_names: dict[str, str] = {}
+    for tool in tools:
+        # A copy for the steps under a former name still lists that name.
+        if tool.name not in tool.formerly:
+            new_names |= dict.fromkeys(tool.formerly, tool.name)
+    return new_names
+
+
+def _renamed(saga: RecordedSaga, new_names: Mapping[str, str]) -> RecordedSaga:
+    """Give a saga's steps the current names of their tools, under which their effects are listed."""
+    steps = [step.model_copy(update={"tool": new_names.get(step.tool, step.tool)}) for step in saga.steps]
+    return saga.model_copy(update={"steps": tuple(steps)})
 
 
 async def _list_effects(tools: Iterable[AnyTool]) -> dict[tuple[str, str], ListedEffect]:

@@ -4,6 +4,7 @@
 
 import asyncio
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -11,12 +12,23 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
-from countermand import Countermand, IncompatibleRelease, Limit, Limits, Policy, SagaRolledBack, SagaState, compensable
+from countermand import (
+    Countermand,
+    IncompatibleRelease,
+    Limit,
+    Limits,
+    Policy,
+    SagaRolledBack,
+    SagaState,
+    compensable,
+    irreversible,
+)
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.saga.policy.approvals import decide_approval
@@ -134,13 +146,17 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
         shop.paid.remove(result)
 
     def release(tool: Any) -> Any:
-        def pay_and_ask(state: MessagesState) -> None:
+        def pay_and_ask(_state: object) -> None:
             tool.invoke(dict.fromkeys(tool.args, "fare"))
             interrupt("Anything else?")
 
         del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
         namesakes.note(tool.declaration)
-        graph = StateGraph(MessagesState).add_node(pay_and_ask).add_edge(START, "pay_and_ask")
+        graph = (
+            StateGraph(MessagesState)
+            .add_node("pay_and_ask", RunnableLambda(pay_and_ask))
+            .add_edge(START, "pay_and_ask")
+        )
         return shop.sagas.wrap(graph.compile(shop.saver))
 
     pay.__name__ = shop.old
@@ -158,10 +174,11 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
 
 def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
     def release(tool: BaseTool) -> Any:
-        def pay(state: MessagesState) -> None:
+        def pay(_state: object) -> None:
             tool.invoke({"what": "fare"})
 
-        return shop.sagas.wrap(StateGraph(MessagesState).add_node(pay).add_edge(START, "pay").compile(shop.saver))
+        graph = StateGraph(MessagesState).add_node("pay", RunnableLambda(pay)).add_edge(START, "pay")
+        return shop.sagas.wrap(graph.compile(shop.saver))
 
     first = release(shop.payment_tool(shop.old))
     first.invoke(GO, THREAD)
@@ -169,6 +186,39 @@ def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Sho
     del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
 
     release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(None, before_payment)
+
+    assert shop.paid == ["fare"]
+
+
+def test_a_repeated_block_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
+    with shop.sagas.transaction(idempotency_key=shop.old):
+        shop.payment_tool(shop.old).invoke({"what": "fare"})
+    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+
+    with shop.sagas.transaction(idempotency_key=shop.old):
+        assert shop.payment_tool(shop.new, formerly=(shop.old,)).invoke({"what": "fare"}) == "fare"
+
+    assert shop.paid == ["fare"]
+
+
+def test_a_call_that_was_not_undone_is_not_made_again_under_the_new_name(shop: Shop) -> None:
+    def pay(what: str) -> str:
+        """Pay for something."""
+        shop.paid.append(what)
+        raise TimeoutError
+
+    def release(name: str, formerly: tuple[str, ...] = ()) -> Any:
+        pay.__name__ = name
+        tool = irreversible(approval="never", formerly=formerly)(pay)
+        agent = create_agent(says(asks(name, what="fare"), "Done."), [tool], checkpointer=shop.saver)
+        return shop.sagas.wrap(agent)
+
+    with pytest.raises(SagaRolledBack):
+        release(shop.old).invoke(GO, THREAD)
+    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+
+    with suppress(SagaRolledBack):
+        release(shop.new, formerly=(shop.old,)).invoke(GO, THREAD)
 
     assert shop.paid == ["fare"]
 

@@ -192,6 +192,32 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
     assert [(one.kind, one.amount) for one in compared.findings] == [(FindingKind.AMOUNT_DIFFERS, 200)]
 
 
+async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None:
+    listed: list[ListedEffect] = []
+
+    class Tip(Frozen):
+        cents: int
+
+    async def list_tips() -> list[ListedEffect]:
+        return listed
+
+    @irreversible(approval="never")
+    async def tip_waiter(call: StepContext, args: Tip) -> Tip:
+        listed.append(ListedEffect(key=call.step_key, kind="tip", id="1"))
+        return args
+
+    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips), formerly="tip_waiter")
+    async def tip_staff(_call: StepContext, args: Tip) -> Tip:
+        return args
+
+    with isolated(Countermand(tip_waiter, name="renamed-tips")) as sagas:
+        await sagas.arun_plan(Plan(steps=(PlannedStep(tool="tip_waiter", args={"cents": 100}),)))
+        async with Countermand(tip_staff, name="renamed-tips", settings=sagas.settings) as released:
+            compared = await reconcile(await released.client())
+
+    assert (compared.effects, compared.findings) == (1, ())
+
+
 async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again(isolated_env: DemoEnv) -> None:
     plan = (
         order_plan()[0],
