@@ -1,34 +1,38 @@
-"""Applies a declaration to a tool: its options, and its undo, probe and price, with the checks that they need."""
+"""Attaches the undo, the probe and the price of a declaration to a tool.
+
+A saga calls every undo in one way: with the step's context, its arguments and its result. A user writes a function
+that names only what it needs. Those names also tell the saga what it can do about a call that gave no answer::
+
+    undo=lambda call_key: ...     needs no result, so it can undo such a call too
+    undo=lambda reference: ...    can undo a pending call, by the provider's reference
+    undo=lambda result: ...       needs the result, so a probe has to find that first, or a person decides
+
+``complete`` reads the parameters, rejects those that can't work, and wraps each function in the saga's form.
+"""
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Sequence, Sized
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Sized
 from dataclasses import dataclass, field, replace
-from datetime import datetime, time
-from decimal import Decimal
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
-from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
+from pydantic import BaseModel
 
 from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
-from countermand.saga.model.locks import FIELD
-from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
     HEAL_FOR,
     Effect,
-    JsonObject,
-    Principal,
     ProbeAnswer,
     Probed,
     StepContext,
     Undone,
 )
-from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
+from countermand.tools.creations import with_guarded_undo
 from countermand.tools.errors import ErrorRules
 from countermand.tools.functions import (
     CALL_KEY,
@@ -41,185 +45,27 @@ from countermand.tools.functions import (
     field_of,
     values_for,
 )
+from countermand.tools.objects import Access
+from countermand.tools.options import with_options
 from countermand.tools.refusals import Refusals
-from countermand.tools.restoring import Access, lock_of, with_guarded_undo, with_restore
+from countermand.tools.restoring import lock_of, with_restore
 from countermand.tools.results import Results, failure_in, finished, held_result
 
-_LINKS = frozenset({"url", "urls", "uri"})
+_NAMES_OF_STEP = {"call", CALL_KEY}
+"""The values by which an undo can identify its call without that call's result."""
 
-_STEP_KEYS = {"call", CALL_KEY}
-_CONTEXT = {*_STEP_KEYS, "principal", "reference", "undo_reference"}
-
-
-# Applies the options of a declaration to a tool, with the checks that hold for every kind of tool.
-
-
-def with_options(
-    tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
-) -> Tool[ArgsT, ResultT]:
-    """Return a copy of a tool with its cost, guarantees and options applied. Raises ``ToolDeclarationError``."""
-    _check(tool, cost, options)
-    if isinstance(cost, Cost):
-        tool = replace(tool, price=cost.price, purchase=cost.purchase, paid_by=cost.paid_by)
-    tool = replace(
-        tool,
-        free=cost == "free",
-        approval=options.get("approval", "irreversible"),
-        outbox=options.get("outbox", False),
-        undoes_by_key=guarantees.idempotent,
-        locks=_lock_templates(tool, options.get("locks", ())),
-        once_per=_once_per(tool, options["once_per"]) if "once_per" in options else (),
-        formerly=_former_names(tool, options.get("formerly", ())),
-        guarantees=guarantees,
-        execution=options.get("execution", Execution()),
-        monitoring=options.get("monitoring", Monitoring()),
-    )
-    return with_trust(tool, options.get("trust", Trust()))
-
-
-def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, options: ToolOptions) -> None:
-    name = f"tool {tool.name!r}"
-    if unknown := options.keys() - ToolOptions.__optional_keys__:
-        raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see ToolOptions and EffectOptions")
-    if tool.effect is Effect.COMPENSABLE and tool.undo is None:
-        raise ToolDeclarationError(
-            f"{name} is compensable but has no compensation: pass undo=, or declare it as a read"
-        )
-    if tool.effect is not Effect.COMPENSABLE and tool.undo is not None:
-        raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
-    if options.get("outbox") and tool.effect is not Effect.IRREVERSIBLE:
-        raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
-    if not isinstance(cost, Cost) and cost not in {None, "free"}:
-        raise ToolDeclarationError(f'{name}: pass cost=Cost(<function that returns Money>), or cost="free"')
-    if (
-        isinstance(cost, Cost)
-        and cost.purchase not in {None, *tool.args.model_fields}
-        and (cost.purchase not in tool.args.model_json_schema(by_alias=False).get("properties", {}))
-    ):
-        raise ToolDeclarationError(f"{name}: purchase={cost.purchase!r} is not one of its arguments")
-
-
-def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...]:
-    name = f"tool {tool.name!r}"
-    if callable(locks):
-        raise ToolDeclarationError(f'{name}: locks takes templates over its arguments, such as "account:{{source}}"')
-    templates = (locks,) if isinstance(locks, str) else tuple(locks)
-    if templates and tool.effect is Effect.READ:
-        raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove locks=")
-    for template in templates:
-        schema = tool.args.model_json_schema(by_alias=False)
-        if problem := _lock_problem(template, schema):
-            raise ToolDeclarationError(f"{name}: {problem}")
-    return templates
-
-
-def _former_names(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
-    names = (given,) if isinstance(given, str) else tuple(given)
-    if tool.name in names or not all(type(name) is str and name for name in names):
-        raise ToolDeclarationError(f"tool {tool.name!r}: formerly is {given!r}: pass the other names that it has had")
-    return names
-
-
-def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
-    name = f"tool {tool.name!r}"
-    if tool.effect is Effect.READ:
-        raise ToolDeclarationError(f"{name} only reads, so it has no effect to repeat: remove once_per=")
-    if callable(given) or not given:
-        raise ToolDeclarationError(f'{name}: once_per takes the names of arguments, such as ["order_id"]')
-    names = (given,) if isinstance(given, str) else tuple(given)
-    arguments = tool.args.model_json_schema(by_alias=False).get("properties", {})
-    for argument in names:
-        if argument not in arguments:
-            raise ToolDeclarationError(f"{name}: once_per names {argument!r}, which is not one of its arguments")
-        schema: JsonObject = arguments[argument] if isinstance(arguments[argument], dict) else {}
-        if schema.get("type") in ("array", "object"):
-            raise ToolDeclarationError(f"{name}: once_per names {argument!r}, which is not a single value")
-        if argument in tool.args.model_fields and _has_many_spellings(tool.args.model_fields[argument].annotation):
-            raise ToolDeclarationError(
-                f"{name}: once_per names {argument!r}, whose equal values can be written differently, such as 10.5 and "
-                "10.50: use an id, a date, or an integer of minor units"
-            )
-        # Only a model's fields are recorded with their defaults.
-        if argument not in tool.args.model_fields and schema.get("default") is not None:
-            raise ToolDeclarationError(f"{name}: once_per names {argument!r}: remove its default from the JSON schema")
-    return names
-
-
-def _has_many_spellings(hint: object) -> bool:
-    """Whether equal values of a type can differ in JSON, by trailing zeros or by their time zones."""
-    kinds = (Decimal, datetime, time, AwareDatetime, FutureDatetime, PastDatetime)
-    return hint in kinds or any(map(_has_many_spellings, get_args(hint)))
-
-
-def _lock_problem(template: str, schema: JsonObject) -> str:
-    """Why the template of a lock does not fit the schema of the arguments; empty if it does."""
-    arguments, nested = schema.get("properties"), set(field_names(schema))
-    for path in FIELD.findall(template):
-        first, *below = path.split(".")
-        if first not in (arguments if isinstance(arguments, dict) else nested) or not nested.issuperset(below):
-            return f"the lock {template!r} names {path!r}, which is not one of its arguments"
-    return f"the lock {template!r} has an unmatched brace" if {"{", "}"} & set(FIELD.sub("", template)) else ""
-
-
-# Applies the option ``trust`` to a tool. A misspelled name would switch a protection off, so each one is checked.
-
-
-def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]:
-    """Return a copy of a tool with its ``trust`` options checked and applied. Raises ``ToolDeclarationError``."""
-    name, arguments = f"tool {tool.name!r}", fields_of(tool.args)
-    if isinstance(trust.sensitive, str) or isinstance(trust.trusted_fields, str):
-        raise ToolDeclarationError(f"{name}: sensitive and trusted_fields take a tuple of names, such as ('to',)")
-    for option, fields in (("argument_ids", trust.argument_ids), ("sensitive", trust.sensitive or ())):
-        if unknown := set(fields).difference(*arguments):
-            raise ToolDeclarationError(f"{name}: {option} names {min(unknown)!r}, which is not one of its arguments")
-    chosen = (
-        set(trust.sensitive) if trust.sensitive is not None else _LINKS if tool.effect is Effect.READ else set[str]()
-    )
-    sensitive = tuple(sorted({field for names in arguments if chosen.intersection(names) for field in names}))
-    tool = replace(tool, trust=replace(trust, sensitive=sensitive or trust.sensitive))
-    if not trust.owns:
-        return tool
-    kinds = kinds_in(tool.args, tool.trust.argument_ids)
-    if unknown := trust.owns.keys() - kinds.values():
-        raise ToolDeclarationError(f"{name}: owns names {min(unknown)!r}, but no argument is an id of that kind")
-    # Declared, so that a workflow that is given the tool without its schema finds them under their aliases, too.
-    checked = {field: kind for field, kind in kinds.items() if kind in trust.owns}
-    callbacks = {kind: _callback(kind, function, name) for kind, function in trust.owns.items()}
-    return _with_owns(tool.with_argument_ids(checked), callbacks)
-
-
-def _callback(kind: str, function: Function, name: str) -> Callback:
-    parameters = inspect.signature(function).parameters if callable(function) else ()
-    offered = {f"{kind}_id", "principal", *(parameter for parameter in parameters if parameter.endswith("_ids"))}
-    return Callback.of(function, offered, Trust, role=f"{name}: owns[{kind!r}]")
-
-
-def _with_owns(tool: Tool[ArgsT, ResultT], callbacks: dict[str, Callback]) -> Tool[ArgsT, ResultT]:
-    needs = {
-        kind: tuple(sorted(name.removesuffix("_ids") for name in callback.needs if name.endswith("_ids")))
-        for kind, callback in callbacks.items()
-    }
-
-    async def owns(principal: Principal, claimed: str, returned: Sequence[str]) -> bool:
-        kind, _, id_ = claimed.partition("/")
-        known = {
-            f"{other}_ids": [entry.partition("/")[2] for entry in returned if entry.startswith(f"{other}/")]
-            for other in needs[kind]
-        }
-        return await callbacks[kind]({**known, f"{kind}_id": id_, "principal": principal}) is True
-
-    return replace(tool, owns=owns, owner_kinds=needs)
-
-
-# Attaches undo, probe and price to a tool. Each asks for what it needs by the names of its parameters.
+_OF_CONTEXT = {*_NAMES_OF_STEP, "principal", "reference", "undo_reference"}
+"""The values of the step's context that both an undo and a probe can ask for."""
 
 
 @dataclass(frozen=True)
 class Declaration:
-    """The arguments of a decorator; see ``compensable``.
+    """The arguments of a decorator. ``compensable`` and ``EffectOptions`` describe those that are not listed here.
 
-    ``access``: how it reads and writes its object. ``preview``: how a kit's tool looks at a committed call.
-    ``forwards``: the tool only passes its calls on to a server, as an MCP tool does.
+    Attributes:
+        forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
+        access: The functions that read and write the object of a call.
+        preview: For the SQL and file kits: shows what the undo of a committed call would do.
     """
 
     effect: Effect
@@ -264,156 +110,282 @@ class Declaration:
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
-    tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
-    arguments = defaults_of(bare.args).keys() - {"args", "call", "result"}
-    offered = {"args", *arguments, *_CONTEXT}
-    if not set(declared.alternatives) <= arguments:
-        names = ", ".join(sorted(arguments))
-        raise ToolDeclarationError(
-            f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"
-        )
+    _check_alternatives(bare, declared.alternatives)
     if inspect.iscoroutinefunction(declared.record):
         raise ToolDeclarationError(f"tool {bare.name!r}: record is async: pass a plain function of the result")
+
+    tool = replace(bare, restore=results.restore)
+    undo = None
     if declared.undo is not None:
-        offered_to_undo = {*offered, UNDO_KEY, "result", *results.fields}
-        check_names_of_keys(declared.undo, offered_to_undo, role=f"tool {bare.name!r}: its undo")
-        undo = Callback.of(declared.undo, offered_to_undo, bare.args, role=f"tool {bare.name!r}: its undo")
-        # A field of the result that is named ``reference`` hides the step's, as an argument does.
-        from_result = undo.needs - (offered - ({"reference"} & results.fields - arguments)) - {UNDO_KEY}
-        by_reference = "reference" in undo.needs - from_result - arguments
-        names_step = bool(undo.needs & _STEP_KEYS - arguments)
-        _check_undo(bare, undo, identifies_effect=names_step or by_reference or bool(from_result))
-        needs_result = bool(from_result - {"result"} if _takes_none(undo) else from_result)
-        by_key = names_step and not needs_result
-        keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (
-            names_step or UNDO_KEY in undo.needs - arguments
-        )
-        name = getattr(declared.undo, "__name__", "")
-        # Without another way to find the effect, an undo could only take None to mean that there is none.
-        needs_result |= bool(from_result) and not (keyed or by_reference or declared.probe)
-        tool = replace(
-            tool,
-            undo=_undo(
-                undo, results, from_result, needs_result=needs_result, polled=keyed or "undo_reference" in undo.needs
-            ),
-            undoes_by_reference=by_reference and not needs_result,
-            undo_name=name if name.isidentifier() else f"{bare.name}.undo",
-        )
+        undo = _Undo(bare, declared.undo, declared, results)
+        tool = undo.attach_to(tool)
     if declared.probe is not None:
-        check_names_of_keys(declared.probe, offered, role=f"tool {bare.name!r}: its probe")
-        probe = Callback.of(declared.probe, offered, bare.args, role=f"tool {bare.name!r}: its probe")
-        tool = replace(tool, probe=_probe(probe, results))
+        tool = _with_probe(tool, declared.probe, results)
+    cost = declared.cost
     if isinstance(cost, Cost):
-        price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
-        cost = replace(cost, price=_price(price))
-    if (look := declared.preview) is not None:
-        tool = replace(tool, preview=_preview(look))
+        cost = replace(cost, price=_price(bare, cost.price))
+    if declared.preview is not None:
+        tool = _with_preview(tool, declared.preview)
+
     options = declared.options
-    if declared.access is not None and declared.undo is None:
+    if declared.access is not None and undo is None:
+        # This is a ``restorable`` tool. Its own ``locks=`` replace the default lock.
         tool = with_restore(tool, declared.access)
         options = ToolOptions(locks=lock_of(bare, declared.access)) | options
-        by_key = False
     tool = with_options(tool, cost, declared.guarantees or Guarantees(), options)
-    if tool.guarantees.rejects_late_calls and not by_key:
+
+    # Only a read and an irreversible tool have no undo at all.
+    if tool.undo is not None and not (undo and undo.works_by_key):
+        tool = _without_undo_by_key(tool)
+    if declared.access is not None and undo is not None:
+        tool = with_guarded_undo(tool, declared.access, results)
+    return tool
+
+
+def _argument_names(tool: AnyTool) -> set[str]:
+    """The arguments that a callback can ask for by name. Three names always mean something else."""
+    return defaults_of(tool.args).keys() - {"args", "call", "result"}
+
+
+def _check_alternatives(tool: AnyTool, alternatives: Collection[str]) -> None:
+    arguments = _argument_names(tool)
+    if not set(alternatives) <= arguments:
+        names = ", ".join(sorted(arguments))
+        raise ToolDeclarationError(f"tool {tool.name!r}: alternatives is {alternatives!r}: list some of {names}")
+
+
+def _without_undo_by_key(tool: AnyTool) -> AnyTool:
+    """Mark a tool whose undo can't find an effect by its key, even if the provider takes keys."""
+    if tool.guarantees.rejects_late_calls:
         raise ToolDeclarationError(
-            f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
+            f"tool {tool.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
             "no result: let the undo take 'call_key' or 'call', and annotate its 'result' with '| None'"
         )
-    tool = replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
-    return with_guarded_undo(tool, declared.access, results) if declared.access and declared.undo else tool
+    return replace(tool, undoes_by_key=False)
 
 
-def _preview(
-    look: Callable[[StepContext], Awaitable[Outlook]],
-) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Outlook]]:
-    return lambda call, _args, _result: look(call)
+# The undo.
 
 
-def _takes_none(undo: Callback) -> bool:
-    return NoneType in get_args(undo.hint("result")) or undo.hint("result") is object
+class _Undo:
+    """A user's undo function, and what follows from its parameters. Raises ``ToolDeclarationError``."""
 
+    def __init__(self, tool: AnyTool, function: Function, declared: Declaration, results: Results) -> None:
+        self._role = f"tool {tool.name!r}: its undo"
+        self._declared = declared
+        self._results = results
+        self._arguments = _argument_names(tool)
 
-def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> None:
-    name, expected = f"tool {tool.name!r}: its undo", undo.hint("args")
-    if isinstance(expected, type) and issubclass(expected, BaseModel) and not issubclass(tool.args, expected):
-        raise ToolDeclarationError(
-            f"{name} takes args: {expected.__name__}, but the tool's arguments are {tool.args.__name__}: change the "
-            "annotation"
-        )
-    for parameter in () if undo.needs else inspect.signature(undo.function).parameters.values():
-        if (parameter.default is None or parameter.kind is parameter.VAR_KEYWORD) and parameter.name[0] != "_":
+        not_from_result = {"args", *self._arguments, *_OF_CONTEXT, UNDO_KEY}
+        offered = {*not_from_result, "result", *results.fields}
+        check_names_of_keys(function, offered, role=self._role)
+        self._callback = Callback.of(function, offered, tool.args, role=self._role)
+
+        # A field of the result that is named ``reference`` hides the step's, as an argument does.
+        if "reference" in results.fields and "reference" not in self._arguments:
+            not_from_result.remove("reference")
+        self._from_result = self._callback.needs - not_from_result
+        self._from_context = self._callback.needs - self._from_result - self._arguments
+
+        self._check_type_of_args(tool)
+        self._check_identifies_effect()
+        self._needs_result = self._cannot_do_without_result()
+
+    @property
+    def works_by_key(self) -> bool:
+        """Whether the undo finds the effect by the call's key alone, and so can undo a call that gave no answer."""
+        return self._names_step and not self._requires_result
+
+    @property
+    def _names_step(self) -> bool:
+        return bool(self._from_context & _NAMES_OF_STEP)
+
+    @property
+    def _takes_reference(self) -> bool:
+        return "reference" in self._from_context
+
+    @property
+    def _is_keyed(self) -> bool:
+        """Whether the undo gets a key for a provider that has one effect per key, so that a repeat is harmless."""
+        guarantees = self._declared.guarantees or Guarantees()
+        return guarantees.idempotent and (self._names_step or UNDO_KEY in self._from_context)
+
+    @property
+    def _requires_result(self) -> bool:
+        """Whether the parameters require the result: one is a field of it, or a ``result`` that does not allow None."""
+        hint = self._callback.hint("result")
+        allows_none = NoneType in get_args(hint) or hint is object
+        if allows_none:
+            return bool(self._from_result - {"result"})
+        return bool(self._from_result)
+
+    def _cannot_do_without_result(self) -> bool:
+        if self._requires_result:
+            return True
+        # The undo allows None as its ``result``. Without another way to find the effect, it could only take None to
+        # mean that there is no effect.
+        has_other_way = self._is_keyed or self._takes_reference or self._declared.probe is not None
+        return bool(self._from_result) and not has_other_way
+
+    def _check_type_of_args(self, tool: AnyTool) -> None:
+        """Reject an undo whose ``args`` is annotated with the model of another tool."""
+        expected = self._callback.hint("args")
+        if not (isinstance(expected, type) and issubclass(expected, BaseModel)):
+            return
+        if not issubclass(tool.args, expected):
             raise ToolDeclarationError(
-                f"{name} would get nothing in {parameter.name!r}: take 'result', or an argument of the call by name"
+                f"{self._role} takes args: {expected.__name__}, but the tool's arguments are {tool.args.__name__}: "
+                "change the annotation"
             )
-    if UNDO_KEY in undo.needs - defaults_of(tool.args).keys() and not identifies_effect:
-        raise ToolDeclarationError(
-            f"{name} gets only its own key, which does not identify the call to undo: add the parameter {CALL_KEY!r} "
-            "for that call's key"
+
+    def _check_identifies_effect(self) -> None:
+        """Reject an undo that would run without knowing what to undo."""
+        if not self._callback.needs:
+            # ``lambda: ...`` is meant to get nothing. ``cancel(id=None)`` and ``cancel(**values)`` are not.
+            for parameter in inspect.signature(self._callback.function).parameters.values():
+                expects_value = parameter.default is None or parameter.kind is parameter.VAR_KEYWORD
+                if expects_value and not parameter.name.startswith("_"):
+                    raise ToolDeclarationError(
+                        f"{self._role} would get nothing in {parameter.name!r}: take 'result', or an argument of the "
+                        "call by name"
+                    )
+
+        identifies_effect = self._names_step or self._takes_reference or bool(self._from_result)
+        if UNDO_KEY in self._from_context and not identifies_effect:
+            raise ToolDeclarationError(
+                f"{self._role} gets only its own key, which does not identify the call to undo: add the parameter "
+                f"{CALL_KEY!r} for that call's key"
+            )
+
+    def attach_to(self, tool: AnyTool) -> AnyTool:
+        """Return a copy of a tool that has this undo."""
+
+        # Whoever approves a call reads what its undo does. A bound method could not take the user's docstring.
+        async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+            return await self._run(call, args, recorded)
+
+        undo.__doc__ = inspect.getdoc(self._callback.function)
+
+        # The name of a lambda is "<lambda>".
+        name = getattr(self._callback.function, "__name__", "")
+        return replace(
+            tool,
+            undo=undo,
+            undoes_by_reference=self._takes_reference and not self._needs_result,
+            undo_name=name if name.isidentifier() else f"{tool.name}.undo",
         )
 
-
-def _undo(
-    callback: Callback, results: Results, from_result: set[str], *, needs_result: bool, polled: bool
-) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]:
-    async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
-        if call.undo_reference is not None and not polled:
-            # Another call could be another refund, so only a completion ends this wait.
+    async def _run(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        can_be_polled = self._is_keyed or "undo_reference" in self._callback.needs
+        if call.undo_reference is not None and not can_be_polled:
+            # This undo has returned ``Pending`` before. Calling it again could make a second refund, so only a
+            # completion ends the wait.
             raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
-        result = None
-        if (held := held_result.get()) and (needs_result or (from_result and recorded is not None)):
-            (result,) = held
-        elif recorded is None and needs_result:
-            raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
-        elif recorded is not None and from_result:
-            # An undo that takes None as its result can do without it.
-            with suppress(*() if needs_result else (ToolError,)):
-                result = results.restore(recorded)
-        fields = {name: field_of(result, name) for name in from_result - {"result"}}
-        returned = await callback({**values_for(args, call), **fields, "result": result})
+
+        result = self._result_of_call(recorded)
+        fields = {name: field_of(result, name) for name in self._from_result - {"result"}}
+        returned = await self._callback({**values_for(args, call), **fields, "result": result})
         return _as_undone(finished(returned), args, effect_is_known=recorded is not None)
 
-    # Whoever approves a call reads what its undo does.
-    undo.__doc__ = inspect.getdoc(callback.function)
-    return undo
+    def _result_of_call(self, recorded: BaseModel | None) -> object:
+        """The value for the parameter ``result``. ``recorded`` is None if the saga has no result of the call."""
+        if not self._from_result:
+            return None
+        if recorded is None and not self._needs_result:
+            return None
+
+        # If this process has made the call, it has the object itself, which is more exact than any record.
+        if held := held_result.get():
+            (result,) = held
+            return result
+        if recorded is None:
+            raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
+
+        try:
+            return self._results.restore(recorded)
+        except ToolError:
+            if self._needs_result:
+                raise
+            return None
 
 
 def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> Undone:
     """Convert an undo's return value to ``Undone``. Raise if it reports a failure, as some clients' results do."""
     # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
-    repeated = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
-    for answer in cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]:
-        if failure := failure_in(answer, repeated):
+    echoed = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
+    answers = cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]
+    for answer in answers:
+        if failure := failure_in(answer, echoed):
             raise ToolUnavailable(f"the undo returned {failure}")
-    if returned is False and effect_is_known:
-        raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
-    return returned if isinstance(returned, Undone) else Undone(effective=returned is not False)
+
+    if returned is False:
+        # False may mean "failed" or "nothing to undo". If the call is known to have had an effect, assume the worse.
+        if effect_is_known:
+            raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
+        return Undone(effective=False)
+    return returned if isinstance(returned, Undone) else Undone(effective=True)
 
 
-def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseModel], Awaitable[Probed[BaseModel]]]:
+# The probe, the price and the preview.
+
+
+def _with_probe(tool: AnyTool, function: Function, results: Results) -> AnyTool:
+    """Attach a user's function that looks up a call at its provider."""
+    role = f"tool {tool.name!r}: its probe"
+    offered = {"args", *_argument_names(tool), *_OF_CONTEXT}
+    check_names_of_keys(function, offered, role=role)
+    callback = Callback.of(function, offered, tool.args, role=role)
+
     async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
         values = values_for(args, call)
         if callback.needs == {"reference"} and values["reference"] is None:
             # The answer with the reference was lost, and finding nothing under None proves nothing.
             return Probed(ProbeAnswer.UNKNOWN)
-        answer = await callback(values)
-        if isinstance(answer, Failed):
-            return Probed(ProbeAnswer.NOT_LANDED, failure=answer.reason)
-        if isinstance(answer, Probed):
-            probed = cast("Probed[Any]", answer)
-            return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
-        if not isinstance(answer, results.model) and (failure := failure_in(answer, arguments_of(args))):
+        return _as_probed(await callback(values), args, results)
+
+    return replace(tool, probe=probe)
+
+
+def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[BaseModel]:
+    """Convert a probe's return value: the call's result, True, a false value for "no effect", or a ``Probed``."""
+    if isinstance(answer, Failed):
+        return Probed(ProbeAnswer.NOT_LANDED, failure=answer.reason)
+    if isinstance(answer, Probed):
+        probed = cast("Probed[Any]", answer)
+        if probed.result is None:
+            return probed
+        return Probed(probed.answer, results.record(probed.result))
+
+    if not isinstance(answer, results.model):
+        failure = failure_in(answer, arguments_of(args))
+        if failure:
             # An error is truthy, and would pass for the call's result.
             raise ToolUnavailable(f"the probe returned {failure}")
-        # Use the length where there is one: a data frame has no truth value.
-        if not (len(answer) if isinstance(answer, Sized) else finished(answer)):
-            return Probed(ProbeAnswer.NOT_LANDED)
-        return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))
 
-    return probe
+    # Use the length where there is one: a data frame has no truth value.
+    is_found = len(answer) > 0 if isinstance(answer, Sized) else bool(finished(answer))
+    if not is_found:
+        return Probed(ProbeAnswer.NOT_LANDED)
+    if answer is True:
+        return Probed(ProbeAnswer.LANDED)
+    return Probed(ProbeAnswer.LANDED, results.record(answer))
 
 
-def _price(callback: Callback) -> Callable[[BaseModel], Awaitable[Money]]:
+def _price(tool: AnyTool, function: Function) -> Callable[[BaseModel], Awaitable[Money]]:
+    """Wrap a user's price function. It gets only arguments, because the policy needs the price before the step."""
+    offered = {"args", *_argument_names(tool)}
+    callback = Callback.of(function, offered, tool.args, role=f"tool {tool.name!r}: its price")
+
     async def price(args: BaseModel) -> Money:
         return Money.model_validate(await callback(values_for(args)))
 
     return price
+
+
+def _with_preview(tool: AnyTool, look: Callable[[StepContext], Awaitable[Outlook]]) -> AnyTool:
+    """Attach a kit's preview. A kit keeps its own record under the step's key, so it needs only the context."""
+
+    async def preview(call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Outlook:
+        return await look(call)
+
+    return replace(tool, preview=preview)

@@ -1,4 +1,10 @@
-"""``@compensable``, ``@restorable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
+"""``@compensable``, ``@restorable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool.
+
+A decorator collects its arguments in a ``Declaration``, and applies that to one of two kinds of target:
+
+- A LangChain tool or a plain function, such as ``book(city: str)``. See ``tools/langchain/declaring.py``.
+- A typed function ``(call: StepContext, args: Model) -> Model``, which runs on the worker. See ``Decorator.define``.
+"""
 
 import inspect
 import sys
@@ -18,8 +24,8 @@ from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function, call_tool_function, hints_of
+from countermand.tools.objects import Access
 from countermand.tools.refusals import Refusals, ResultCheck
-from countermand.tools.restoring import Access
 from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
@@ -61,9 +67,12 @@ class EffectOptions(ToolOptions, total=False):
     alternatives: Collection[str]
 
 
+_ONLY_FOR_EFFECTS = EffectOptions.__optional_keys__ - ToolOptions.__optional_keys__
+
+
 def _declaration(effect: Effect, options: EffectOptions) -> Declaration:
     """Make a declaration of the shared options. Each decorator then adds its own."""
-    # A misspelled option is among these, so that it is rejected with the name of its tool.
+    # A misspelled option stays among the others. ``with_options`` rejects it later, when the tool's name is known.
     others = {name: value for name, value in options.items() if name not in _ONLY_FOR_EFFECTS}
     return Declaration(
         effect=effect,
@@ -74,9 +83,6 @@ def _declaration(effect: Effect, options: EffectOptions) -> Declaration:
         interrupts_first=options.get("interrupts_first", False),
         alternatives=options.get("alternatives", ()),
     )
-
-
-_ONLY_FOR_EFFECTS = EffectOptions.__optional_keys__ - ToolOptions.__optional_keys__
 
 
 class Decorator:
@@ -97,51 +103,72 @@ class Decorator:
         """Declare the tool. Raises ``ToolDeclarationError``."""
         from countermand.tools.langchain import declaring  # noqa: PLC0415 - loading LangChain takes a second
 
-        if inspect.isroutine(target):
-            hints = hints_of(target)
-            match [hints.get(name) for name in inspect.signature(target).parameters]:
-                case [context, type() as args] if context is StepContext and issubclass(args, BaseModel):
-                    return declaring.declare_typed(self.define(target), self._declared)
-                case _:
-                    pass
+        if inspect.isroutine(target) and _is_typed(target):
+            return declaring.declare_typed(self.define(target), self._declared)
         return declaring.declare(target, self._declared)
 
     def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
         """Make a ``Tool`` of a function with pydantic arguments, without LangChain. Raises ``ToolDeclarationError``."""
-        name, declared, hints = function.__name__, self._declared, hints_of(function)
-        args = cast("type[ArgsT]", hints[list(inspect.signature(function).parameters)[1]])
+        name = function.__name__
+        hints = hints_of(function)
+        parameters = list(inspect.signature(function).parameters)
+        args = cast("type[ArgsT]", hints[parameters[1]])
         result = result_type(hints.get("return"))
         if not (isinstance(result, type) and issubclass(result, BaseModel)):
             raise ToolDeclarationError(
                 f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}"
             )
-        if declared.record is not None:
+        if self._declared.record is not None:
             raise ToolDeclarationError(f"tool {name!r}: its result's model says what is recorded: remove record=")
+
         results = Results(result)
-
-        async def forward(call: StepContext, given: BaseModel) -> BaseModel:
-            already_handled = sys.exception()
-            try:
-                returned = cast("BaseModel", finished(await call_tool_function(function, call, given)))
-            except (ToolRefused, ToolUnavailable, StillPending):
-                raise
-            except Exception as error:
-                meaning = declared.tool_error(error, results, already_handled)
-                if not isinstance(meaning, ToolUnavailable):
-                    raise meaning from error
-                # The worker logs an unexpected error with its traceback, which it would not do for ``meaning``.
-                if meaning.retry_after is not None or declared.error_rules(already_handled).advice(error):
-                    raise ApplicationError(str(meaning), next_retry_delay=meaning.retry_after) from error
-                raise
-            if declared.refusals.include_result(returned):
-                raise ToolRefused(str(returned))
-            return returned
-
-        description = inspect.getdoc(function) or name
         bare = Tool(
-            name=name, description=description, effect=declared.effect, args=args, result=result, forward=forward
+            name=name,
+            description=inspect.getdoc(function) or name,
+            effect=self._declared.effect,
+            args=args,
+            result=result,
+            forward=_forward(function, self._declared, results),
         )
-        return complete(bare, declared, results)
+        return complete(bare, self._declared, results)
+
+
+def _is_typed(function: Function) -> bool:
+    """Whether a function has the parameters ``(call: StepContext, args: Model)``, under any names."""
+    hints = hints_of(function)
+    match [hints.get(name) for name in inspect.signature(function).parameters]:
+        case [context, type() as args]:
+            return context is StepContext and issubclass(args, BaseModel)
+        case _:
+            return False
+
+
+def _forward(
+    function: Function, declared: Declaration, results: Results
+) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
+    """Wrap a typed function, so that its errors and results mean for the step what its declaration says."""
+
+    async def forward(call: StepContext, args: BaseModel) -> BaseModel:
+        already_handled = sys.exception()
+        try:
+            returned = cast("BaseModel", finished(await call_tool_function(function, call, args)))
+        except (ToolRefused, ToolUnavailable, StillPending):
+            raise
+        except Exception as error:
+            meaning = declared.tool_error(error, results, already_handled)
+            if not isinstance(meaning, ToolUnavailable):
+                raise meaning from error
+            # The outcome is unknown. The worker logs an unexpected error with its traceback, which it would not do for
+            # ``meaning``. So the error itself is raised, or a wrapper if there is a delay or advice to add.
+            if meaning.retry_after is not None or declared.error_rules(already_handled).advice(error):
+                raise ApplicationError(str(meaning), next_retry_delay=meaning.retry_after) from error
+            raise
+
+        if declared.refusals.include_result(returned):
+            raise ToolRefused(str(returned))
+        return returned
+
+    return forward
 
 
 def compensable(
@@ -244,7 +271,7 @@ def restorable(
     """
     reader = _as_reader(read)
     writable: Collection[str] | None = None
-    if hasattr(write, "tool_call_schema"):
+    if _is_langchain_tool(write):
         from countermand.tools.langchain.saga_tool import as_writer  # noqa: PLC0415 - as in ``Decorator``
 
         writable = cast("BaseTool", write).args.keys()
@@ -263,8 +290,13 @@ def restorable(
     return Decorator(replace(declared, access=access))
 
 
+def _is_langchain_tool(given: object) -> bool:
+    # ``isinstance`` would have to load LangChain, which takes a second.
+    return hasattr(given, "tool_call_schema")
+
+
 def _as_function(given: "Function | BaseTool") -> Function:
-    if not hasattr(given, "tool_call_schema"):
+    if not _is_langchain_tool(given):
         return cast("Function", given)
     from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``
 
@@ -272,7 +304,7 @@ def _as_function(given: "Function | BaseTool") -> Function:
 
 
 def _as_reader(given: "Function | BaseTool") -> Function:
-    if not hasattr(given, "tool_call_schema"):
+    if not _is_langchain_tool(given):
         return cast("Function", given)
     from countermand.tools.langchain.saga_tool import as_reader  # noqa: PLC0415 - as in ``Decorator``
 

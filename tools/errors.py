@@ -94,8 +94,10 @@ class ErrorRules:
             return self._judge_part(raised, error)
         if isinstance(error, ToolRefused) or self._is_answer_to_read(raised):
             return ToolRefused(str(raised))
-        if _is_rate_limit(error) and (repeat := self._repeat_after_rate_limit(raised, error)):
-            return repeat
+        if _is_rate_limit(error):
+            repeat = self._repeat_after_rate_limit(raised, error)
+            if repeat is not None:
+                return repeat
         if self._is_declared(error):
             return ToolRefused(str(raised))
         if self._is_presumed(error):
@@ -130,11 +132,11 @@ class ErrorRules:
         return chain[-1]
 
     def _is_answer_to_read(self, raised: BaseException) -> bool:
-        """Whether the model should get the error of a read. It has no effect, so only a retry is in question."""
+        """Whether the model should get the error of a read. A read has no effect: the only other choice is a retry."""
         return self.is_read and _is_tool_exception(raised) and not got_no_answer(raised, self.already_handled)
 
     def _repeat_after_rate_limit(self, raised: BaseException, error: BaseException) -> ToolError | None:
-        """The error that has a call made again after HTTP 429; None if that could repeat an earlier write."""
+        """After HTTP 429, the error that makes the saga try the call again; None if that could repeat a write."""
         if self.guarantees.single_write and not _answers_a_read(error):
             return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=_retry_after(error))
         if self.guarantees.idempotent:
@@ -143,6 +145,7 @@ class ErrorRules:
         return None
 
     def _is_declared(self, error: BaseException) -> bool:
+        """Whether ``refusals`` covers an error. It never covers one that itself says that there may be an effect."""
         if isinstance(error, ToolUnavailable | PartlyDone) or _is_server_error(error):
             return False
         return isinstance(error, self.refusals or ())
@@ -157,10 +160,14 @@ class ErrorRules:
         return not _is_server_error(error) and not _is_rate_limit(error)
 
     def _is_from_server(self, error: BaseException) -> bool:
+        """Whether a ``ToolException`` only passes on the answer of a server, such as an MCP server."""
         return self.forwards or _has_content_blocks(error)
 
     def _judge_part(self, raised: BaseException, error: PartlyDone) -> PartlyDone:
-        """Decide whether the part that the error names is all that the call has done."""
+        """Decide whether the part that the error names is all that the call has done.
+
+        It is, unless the rest has failed with an unknown outcome, such as a timeout: that is ``AtLeastPartlyDone``.
+        """
         if isinstance(error, AtLeastPartlyDone):
             return AtLeastPartlyDone(str(raised), result=error.result)
         cause = _cause_of(error, self.already_handled)
@@ -175,6 +182,7 @@ class ErrorRules:
         return isinstance(error, ToolRefused) or self._is_declared(error) or self._is_presumed(error)
 
     def _unknown(self, raised: BaseException, error: BaseException) -> ToolUnavailable:
+        """The error for an unknown outcome, with the type of the unwrapped ``error`` and the text of ``raised``."""
         # pydantic's own text quotes the values that it has rejected.
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
         message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised))
@@ -198,12 +206,13 @@ def _with_advice(text: str, advice: str) -> str:
     """Append advice to an error's text. Reports keep only one short line, so the text makes room for it."""
     if not advice:
         return text
-    # Masking it later could make it longer again.
+    # Mask the text before it is cut: masking could make it longer again.
     line = masked_for_log(as_one_line(text))
     room = MAX_CHARACTERS - len(f" …. {advice}")
     if len(line) > room:
         line = f"{line[:room]} …"
     if line != text.strip():
+        # The report will lack a part of the text.
         activity.logger.warning("the full error of the provider: %s", masked_for_log(text))
     return f"{line.rstrip('.: ')}. {advice}"
 
@@ -282,8 +291,11 @@ def status_of(error: BaseException) -> int | None:
         ("response", "http_status"),
         ("response", "ResponseMetadata", "HTTPStatusCode"),
     )
-    statuses = (_field(error, *place) for place in places)
-    return next((int(status) for status in statuses if isinstance(status, int)), None)
+    for place in places:
+        status = _field(error, *place)
+        if isinstance(status, int):
+            return int(status)
+    return None
 
 
 def _retry_after(error: BaseException) -> timedelta | None:
@@ -310,7 +322,7 @@ def _is_rate_limit(error: BaseException) -> bool:
 
 
 def _answers_a_read(error: BaseException) -> bool:
-    """Whether the failed request only reads. It may have followed the tool's write."""
+    """Whether the failed request only reads. Its error then says nothing about a write that the tool sent before."""
     places = (("request", "method"), ("response", "request", "method"), ("request_info", "method"))
     return any(_field(error, *place) in ("GET", "HEAD", "OPTIONS") for place in places)
 

@@ -1,7 +1,14 @@
 """Undo for the file tools of ``deepagents`` and of LangChain's toolkit, neither of which is imported.
 
-Each call has a folder under its key, with copies of its files and a ``_Record``. The record is written before the
-effect, completed after it, and remains as a tombstone that refuses a late call.
+Each call has a folder under its key, with copies of its files and a ``_Record``. The process may die at any moment, so
+the record's phase is saved before each change to the user's files::
+
+    new ──> started ──> done ──> undoing ──> closed
+            copies are  the tool  files are   nothing of the call remains;
+            saved       has run   put back    a late call with this key is refused
+
+Take ``write_file("notes.txt")``. The record keeps the file's state before and after the call: its mode, owner and
+hash. The undo puts the copy back only if the file is still in the state after the call. Otherwise it is a conflict.
 """
 
 import asyncio
@@ -36,15 +43,24 @@ __all__ = ["undoable"]
 
 T = TypeVar("T")
 
-_SOURCE, _TARGET, _PATH = "source_path", "destination_path", "file_path"
+_SOURCE = "source_path"
+_TARGET = "destination_path"
+_PATH = "file_path"
+
 _CHANGES = {
     **dict.fromkeys(("write_file", "edit_file", "delete", "file_delete"), (_PATH,)),
     "copy_file": (_TARGET,),
     # The undo keeps this order, so the content always exists under one of the names.
     "move_file": (_SOURCE, _TARGET),
 }
+"""For each tool that writes, the arguments that name the files which it changes."""
+
 _NO_FILE = "not a regular file"
-_MAX_BYTES, _DAY, _SPARE_DAYS = 100_000_000, 86_400, 30
+"""The state of a path at which there is a link, a folder or a special file."""
+
+_MAX_BYTES = 100_000_000
+_DAY = 86_400
+_SPARE_DAYS = 30
 
 
 def undoable(files: T) -> T:
@@ -83,42 +99,70 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
         return tool
     if root_dir is None:
         raise ToolDeclarationError(f"tool {tool.name!r} could write anywhere: give its toolkit a root_dir")
-    root, changes = Path(root_dir).resolve(), _CHANGES[tool.name]
-    # A relative root would follow the working directory.
-    tool = tool if virtual else tool.model_copy(update={"root_dir": str(root)})
+    root = Path(root_dir).resolve()
+    changes = _CHANGES[tool.name]
+    if not virtual:
+        # A relative root would follow the working directory.
+        tool = tool.model_copy(update={"root_dir": str(root)})
+    own_schema = cast("type[BaseModel]", tool.args_schema)
+    path_arguments = [name for name in (_PATH, _SOURCE, _TARGET) if name in own_schema.model_fields]
 
-    def spelled(given: str) -> str:
-        """Normalize a path, so that each file has one lock. A path that ``deepagents`` would reject is unchanged."""
-        if virtual:
-            return given if re.match(r"~|[a-zA-Z]:", given) else str(PurePosixPath("/", given.lstrip("/")))
-        return str(Path(given).relative_to(root) if Path(given).is_relative_to(root) else Path(given))
+    def normalized(given: str) -> str:
+        return _virtual_path(given) if virtual else _relative_path(given, root)
 
     def run(idempotency_key: str, runtime: ToolRuntime[Any, Any] = cast("Any", None), **arguments: Any) -> str:  # noqa: ANN401, B008
-        paths = {name: root / (arguments[name].lstrip("/") if virtual else arguments[name]) for name in named}
-        given = arguments | ({"runtime": runtime} if virtual else {})
+        if virtual:
+            paths = {name: root / arguments[name].lstrip("/") for name in path_arguments}
+            given = arguments | {"runtime": runtime}
+        else:
+            paths = {name: root / arguments[name] for name in path_arguments}
+            given = arguments
         # The declared tool has already told the callbacks of this call.
         return _call(idempotency_key, root, paths, changes, lambda: tool.invoke(given, {"callbacks": []}))
 
-    schema = cast("type[BaseModel]", tool.args_schema)
-    named = [name for name in (_PATH, _SOURCE, _TARGET) if name in schema.model_fields]
+    # Paths are normalized when the arguments are parsed, so that each file has one lock, however a model spells it.
     fields: dict[str, Any] = {
-        name: (Annotated[str, AfterValidator(spelled)], schema.model_fields[name]) for name in named
+        name: (Annotated[str, AfterValidator(normalized)], own_schema.model_fields[name]) for name in path_arguments
     }
-    schema = create_model(schema.__name__, __base__=schema, idempotency_key=str, **fields)
-    prefix = re.sub("[{}]", "_", f"file:{root}{'' if virtual else '/'}")
+    schema = create_model(own_schema.__name__, __base__=own_schema, idempotency_key=str, **fields)
+    # A virtual path begins with its own slash. In a lock's template, a brace would begin an argument's name.
+    lock_prefix = f"file:{root}" if virtual else f"file:{root}/"
+    lock_prefix = re.sub("[{}]", "_", lock_prefix)
     declare = compensable(
         undo=restore_files,
-        probe=_find,
+        probe=_probe,
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
         cost="free",
         alternatives=tool.args.keys() - changes,
-        locks=[f"{prefix}{{{name}}}" for name in changes],
+        locks=[f"{lock_prefix}{{{name}}}" for name in changes],
     ).with_preview(_preview)
     return declare(StructuredTool(name=tool.name, description=tool.description, args_schema=schema, func=run))
 
 
+def _virtual_path(given: str) -> str:
+    """Normalize a path of ``deepagents``. One with "~" or a drive letter stays as it is, for that tool to reject."""
+    if re.match(r"~|[a-zA-Z]:", given):
+        return given
+    return str(PurePosixPath("/", given.lstrip("/")))
+
+
+def _relative_path(given: str, root: Path) -> str:
+    """Normalize a path of LangChain's toolkit, which may be absolute."""
+    path = Path(given)
+    if path.is_relative_to(root):
+        return str(path.relative_to(root))
+    return str(path)
+
+
 class _Record(BaseModel):
-    """A call's phase, its files' states before and after (see ``_state_of``), and its new folders, innermost first."""
+    """What is known of one call. The module's docstring explains the phases, and ``_state_of`` the states.
+
+    Attributes:
+        before: The state of each file that the call changes. The copy of the n-th file is named ``n``, from 0.
+        after: The states that the call has left; empty until it has ended.
+        folders: The folders that the call has to create, innermost first.
+        result: The tool's answer, for a repeat of the call.
+    """
 
     phase: Literal["new", "started", "done", "undoing", "closed"] = "new"
     before: dict[Path, str] = {}
@@ -127,6 +171,7 @@ class _Record(BaseModel):
     result: str = ""
 
     def save(self, folder: Path, **changes: object) -> "_Record":
+        """Write and return a changed copy. It replaces the old file in one step, so a crash leaves a whole record."""
         record = self.model_copy(update=changes)
         (folder / "next").write_text(record.model_dump_json(), "utf-8")
         _sync(folder / "next")
@@ -134,145 +179,233 @@ class _Record(BaseModel):
         _sync(folder, folder.parent)
         return record
 
-    def now(self) -> dict[Path, str]:
+    def current_states(self) -> dict[Path, str]:
         return {path: _state_of(path) for path in self.before}
 
 
+# The call.
+
+
 def _call(key: str, root: Path, paths: Mapping[str, Path], changes: Sequence[str], effect: Callable[[], object]) -> str:
-    with _opened(key) as (folder, record):
+    """Run a file tool once for its key, after saving its files. If the tool fails, put them back and refuse the call.
+
+    Args:
+        key: The step's idempotency key.
+        root: The folder that the tool must stay in.
+        paths: The files that the call names, by argument.
+        changes: The arguments whose files the call changes.
+        effect: Runs the tool.
+    """
+    with _opened(key) as (folder, found):
+        record = found
         if record.phase == "done":
             return record.result
         if record.phase == "closed":
             raise ToolRefused("this call was already refused or undone")
-        if record.phase == "undoing" or record.now() != record.before:
+        if record.phase == "undoing" or record.current_states() != record.before:
             raise ToolUnavailable("an earlier attempt was cut off, and may have changed the file")
+
         try:
             if record.phase == "new":
-                _check(root, list(paths.values()))
-                record = _save_copies(folder, [paths[name] for name in changes])  # noqa: PLW2901 - its next phase
+                _check_paths(root, list(paths.values()))
+                record = _save_copies(folder, [paths[name] for name in changes])
             result = effect()
             text = text_of(result)
         except Exception as error:  # noqa: BLE001 - whatever has failed, the files are put back
-            result, text = None, f"Error: {error}"
+            result = None
+            text = f"Error: {error}"
         _sync(*record.before, *(path.parent for path in (*record.before, *record.folders)))
-        if error_in(result) is None and not text.startswith("Error"):
-            return record.save(folder, phase="done", after=record.now(), result=text).result
+
+        # These tools return their errors, and may do so after they have written.
+        has_failed = error_in(result) is not None or text.startswith("Error")
+        if not has_failed:
+            record.save(folder, phase="done", after=record.current_states(), result=text)
+            return text
+
         try:
-            _restore(folder, record.model_copy(update={"after": record.now()}))
+            _restore(folder, record.model_copy(update={"after": record.current_states()}))
         except ToolRefused as conflict:
             # A refusal would say that the call has left nothing.
             raise ToolUnavailable(str(conflict)) from None
     raise ToolRefused(text)
 
 
-def _check(root: Path, paths: Sequence[Path]) -> None:
-    """Refuse paths outside the root, or with links, backslashes or "..": a tool might resolve these differently."""
+def _check_paths(root: Path, paths: Sequence[Path]) -> None:
+    """Raise ``ToolRefused`` unless each path is inside the root, and an undo could restore its file exactly."""
     for path in paths:
-        if not path.is_relative_to(root) or path.resolve() != path or "\\" in str(path) or path.is_relative_to(_home()):
+        # The tool might resolve a link, a backslash or ".." to another file than the one that we save.
+        is_plain = path.is_relative_to(root) and path.resolve() == path and "\\" not in str(path)
+        # The root may contain the folder of the saved copies.
+        if not is_plain or path.is_relative_to(_home()):
             raise ToolRefused("the path must be inside the root, without symbolic links, backslashes or '..'")
-        name, parent = path.relative_to(root), next(parent for parent in path.parents if parent.exists())
-        if not os.access(parent, os.W_OK):
+
+        name = path.relative_to(root)
+        nearest_folder = next(parent for parent in path.parents if parent.exists())
+        if not os.access(nearest_folder, os.W_OK):
             raise ToolRefused(f"{name} was not changed, because an undo could not restore it: its folder is read-only")
-        if path.exists():
-            found = path.stat()
-            if not stat.S_ISREG(found.st_mode) or found.st_nlink > 1:
-                raise ToolRefused(f"{name} is a folder, a special file or a hard link: name a regular file")
-            if found.st_size > _MAX_BYTES:
-                raise ToolRefused(
-                    f"{name} was not changed, because an undo could not restore it: it has over {_MAX_BYTES:,} bytes"
-                )
-            if any(other != path and other.exists() and other.samefile(path) for other in paths):
-                raise ToolRefused(f"both paths name {name}")
+        if not path.exists():
+            continue
+
+        found = path.stat()
+        if not stat.S_ISREG(found.st_mode) or found.st_nlink > 1:
+            raise ToolRefused(f"{name} is a folder, a special file or a hard link: name a regular file")
+        if found.st_size > _MAX_BYTES:
+            raise ToolRefused(
+                f"{name} was not changed, because an undo could not restore it: it has over {_MAX_BYTES:,} bytes"
+            )
+        # On a file system that ignores case, two different paths can name one file.
+        if any(other != path and other.exists() and other.samefile(path) for other in paths):
+            raise ToolRefused(f"both paths name {name}")
 
 
 def _save_copies(folder: Path, paths: Sequence[Path]) -> _Record:
+    """Copy the files that a call is about to change into its folder, and record the call as started."""
+    before: dict[Path, str] = {}
     for number, path in enumerate(dict.fromkeys(paths)):
+        saved = folder / str(number)
         if path.exists():
-            _copy(path, folder / str(number))
-    before = {path: _state_of(folder / str(number)) for number, path in enumerate(dict.fromkeys(paths))}
+            _copy(path, saved)
+        before[path] = _state_of(saved)
+
+    # The states are those of the copies, so this proves that each copy is exact.
     if any(_state_of(path) != state for path, state in before.items()):
         raise ToolRefused("the file is being changed, or its mode and owner can't be saved")
-    folders = [parent for path in paths for parent in path.parents if not parent.exists()]
-    return _Record().save(folder, phase="started", before=before, folders=folders)
+    new_folders = [parent for path in paths for parent in path.parents if not parent.exists()]
+    return _Record().save(folder, phase="started", before=before, folders=new_folders)
+
+
+# The undo, its preview, and the probe.
 
 
 def restore_files(call: StepContext, result: object) -> Undone:
     """Restore the files as they were before the call, unless somebody has changed them since."""
     with _opened(call.step_key) as (folder, record):
+        # Without a record, either the call never arrived, or its record is lost. A result proves that it arrived.
         if record.phase == "new" and result is not None:
-            raise ToolRefused(f"the call's copies are not in {folder}: they have expired, or are on another machine")
+            raise _copies_missing(folder)
         _restore(folder, record, call.overwrite)
         return Undone(effective=record.phase not in {"new", "closed"})
 
 
+def _copies_missing(folder: Path) -> ToolRefused:
+    return ToolRefused(f"the call's copies are not in {folder}: they have expired, or are on another machine")
+
+
 def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> None:
-    now = record.now()
-    stale = [path for path in now if now[path] != record.before[path]]
-    # After a crash, some files may be restored already. Without ``after``, any difference may be a person's work.
-    compared = stale if record.phase == "undoing" or not stale else now
-    without_folder = [path for path in stale if not path.parent.is_dir()]
-    if changed := [path for path in compared if now[path] != record.after.get(path) or path in without_folder]:
-        conflict = Conflict.of(
-            [_difference(record, path, now) for path in changed],
-            can_be_overwritten=not without_folder and _NO_FILE not in now.values(),
-        )
-        if overwrite is None or overwrite != conflict.fingerprint:
-            why = "has changed since the call" if record.after else "may have changed since the call was cut off"
-            raise UndoConflict(f"{changed[0]} {why}, so nothing was restored; the copies are in {folder}", conflict)
-    if stale:
+    """Put a call's files back, remove its new folders, and close its record. This is safe to repeat after a crash.
+
+    ``overwrite`` is the fingerprint of a conflict that an operator has chosen to overwrite.
+    """
+    current = record.current_states()
+    to_restore = [path for path in current if current[path] != record.before[path]]
+    _check_no_conflict(folder, record, current, to_restore, overwrite)
+
+    if to_restore:
         record.save(folder, phase="undoing")
     for number, path in enumerate(record.before):
-        if path in stale and record.before[path]:
-            _copy(folder / str(number), temporary := path.with_name(f".undo-{folder.name}"))
-            # Build tools must notice the change.
-            os.utime(temporary)
-            temporary.replace(path)
-        elif path in stale:
+        if path not in to_restore:
+            continue
+        if record.before[path]:
+            _put_back(folder / str(number), path)
+        else:
+            # The call has created this file.
             path.unlink()
     for created in record.folders:
+        # A symbolic link may have taken the folder's place, and others may have put files into it.
         if created.is_dir() and created.resolve() == created and not any(created.iterdir()):
             created.rmdir()
-    _sync(*(path.parent for path in (*stale, *record.folders)))
+    _sync(*(path.parent for path in (*to_restore, *record.folders)))
+
     _Record().save(folder, phase="closed")
     for saved in folder.glob("[0-9]"):
         saved.unlink()
 
 
+def _check_no_conflict(
+    folder: Path, record: _Record, current: Mapping[Path, str], to_restore: Sequence[Path], overwrite: str | None
+) -> None:
+    """Raise ``UndoConflict`` if the files are not as the call has left them, unless an operator has accepted that."""
+    if not to_restore:
+        return
+    # After a crash in an undo, some files are restored already. That is no change by somebody else.
+    compared = to_restore if record.phase == "undoing" else list(current)
+    without_folder = [path for path in to_restore if not path.parent.is_dir()]
+    # A call that was cut off has no states in ``after``. Any difference may then be a person's work.
+    changed = [path for path in compared if current[path] != record.after.get(path) or path in without_folder]
+    if not changed:
+        return
+
+    conflict = Conflict.of(
+        [_difference(record, path, current) for path in changed],
+        can_be_overwritten=not without_folder and _NO_FILE not in current.values(),
+    )
+    if overwrite is not None and overwrite == conflict.fingerprint:
+        return
+    why = "has changed since the call" if record.after else "may have changed since the call was cut off"
+    raise UndoConflict(f"{changed[0]} {why}, so nothing was restored; the copies are in {folder}", conflict)
+
+
+def _put_back(saved: Path, path: Path) -> None:
+    """Replace a file with its saved copy in one step, so that a crash never leaves half a file."""
+    temporary = path.with_name(f".undo-{saved.parent.name}")
+    _copy(saved, temporary)
+    # The file gets the current time, because build tools must notice the change.
+    os.utime(temporary)
+    temporary.replace(path)
+
+
 async def _preview(call: StepContext) -> Outlook:
+    """Show what the undo of a committed call would find."""
+
     def look() -> Outlook:
         with _opened(call.step_key) as (folder, record):
             if record.phase == "new":
-                raise ToolRefused(
-                    f"the call's copies are not in {folder}: they have expired, or are on another machine"
-                )
-            now = record.now()
-            differences = [_difference(record, path, now) for path in now]
+                raise _copies_missing(folder)
+            current = record.current_states()
+            differences = [_difference(record, path, current) for path in current]
             return Outlook(is_gone=not differences, cells=tuple(Cell.of("file", each) for each in differences))
 
     return await asyncio.to_thread(look)
 
 
-def _difference(record: _Record, path: Path, now: Mapping[Path, str]) -> Difference:
-    ours = record.after.get(path)
-    return Difference(name=str(path), old=record.before[path] or None, ours=ours or None, current=now[path] or None)
+def _difference(record: _Record, path: Path, current: Mapping[Path, str]) -> Difference:
+    """The three states of a file, for a person to read. None means that there is no file, or no known state."""
+    return Difference(
+        name=str(path),
+        old=record.before[path] or None,
+        ours=record.after.get(path) or None,
+        current=current[path] or None,
+    )
 
 
-def _find(call_key: str) -> str | None:
+def _probe(call_key: str) -> str | None:
+    """Return the result of the call with this key, or None if nothing of that call remains."""
     with _opened(call_key) as (_, record):
-        is_gone = record.now() == record.before != record.after and not any(map(Path.exists, record.folders))
-        if is_gone or record.phase in {"new", "closed"}:
+        if record.phase in {"new", "closed"}:
+            return None
+
+        # A call that wrote the very content which the file had is done, although its file is as it was before.
+        is_as_before = record.current_states() == record.before and record.before != record.after
+        if is_as_before and not any(folder.exists() for folder in record.folders):
             return None
         if not record.result:
             raise ToolUnavailable("the call was cut off, and may have changed its file")
         return record.result
 
 
+# Files and folders.
+
+
 def _state_of(path: Path) -> str:
     """The mode, owner and hash of a file; empty if there is none."""
-    if os.path.realpath(path) != str(path) or (path.exists() and not path.is_file()):
+    is_behind_link = os.path.realpath(path) != str(path)
+    if is_behind_link:
         return _NO_FILE
     if not path.exists():
         return ""
+    if not path.is_file():
+        return _NO_FILE
+
     with path.open("rb") as file:
         found = os.fstat(file.fileno())
         return f"{found.st_mode:o} {found.st_uid}:{found.st_gid} {file_digest(file, 'sha256').hexdigest()}"
@@ -281,6 +414,7 @@ def _state_of(path: Path) -> str:
 def _copy(source: Path, target: Path) -> None:
     """Copy a file with its owner and mode. Raises if this process may not set them."""
     target.unlink(missing_ok=True)
+    # No other user can read the copy until it has the mode of its source.
     target.touch(0o600, exist_ok=False)
     shutil.copyfile(source, target)
     os.chown(target, source.stat().st_uid, source.stat().st_gid)
@@ -289,6 +423,7 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _sync(*paths: Path) -> None:
+    """Flush these files and folders to the disk, so that no record outlives a change that a power cut has lost."""
     for path in paths:
         if path.is_file() or path.is_dir():
             descriptor = os.open(path, os.O_RDONLY)
@@ -301,7 +436,7 @@ def _sync(*paths: Path) -> None:
 def _home() -> Path:
     """Return the folder of the saved files, in ``Settings.state_folder``.
 
-    It is not an argument, so that one undo serves every root in every process.
+    The folder is not an argument of ``undoable``, so that one undo serves every root in every process.
     """
     default = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "countermand")
     chosen = os.environ.get("COUNTERMAND_TEST_FOLDER") or os.environ.get("COUNTERMAND_STATE_FOLDER")
@@ -317,16 +452,18 @@ def _opened(key: str) -> Generator[tuple[Path, _Record]]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         _remove_expired(folder.parent, int(time.time() // _DAY))
         saved = folder / "record"
-        yield folder, _Record.model_validate_json(saved.read_bytes()) if saved.exists() else _Record()
+        record = _Record.model_validate_json(saved.read_bytes()) if saved.exists() else _Record()
+        yield folder, record
 
 
 @cache
 def _remove_expired(home: Path, today: int) -> None:
-    """Delete the saved files of sagas that can no longer be revoked. Runs once a day.
+    """Delete the saved files of sagas that can no longer be revoked. The cache makes this run once a day.
 
     A saga can be revoked for ``Settings.record_days`` after its end, which is later than its calls.
     """
-    oldest = (today - float(os.environ.get("COUNTERMAND_RECORD_DAYS") or 180) - _SPARE_DAYS) * _DAY
+    record_days = float(os.environ.get("COUNTERMAND_RECORD_DAYS") or 180)
+    oldest = (today - record_days - _SPARE_DAYS) * _DAY
     for folder in home.iterdir():
         with suppress(OSError):
             if folder.is_dir() and folder.stat().st_mtime < oldest:

@@ -1,4 +1,12 @@
-"""Calls the functions of a declaration: sync or async, and with the values that their parameters name."""
+"""Calls the functions of a declaration: sync or async, and with the values that their parameters name.
+
+An undo may run in another process, long after its call, so it can only get values that the saga has recorded. It names
+the values that it needs, as a pytest test names its fixtures::
+
+    undo=lambda seat, call_key: ...    gets the call's argument ``seat``, and the key that the call had
+
+``Callback.of`` matches the names when the tool is declared, so that a misspelled one does not fail in a rollback.
+"""
 
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -35,12 +43,16 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
 
 
 async def call_tool_function(function: Function, /, *args: object) -> object:
-    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call``."""
+    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call`` does."""
     return await _result_of(partial(function, *args), call_in_thread)
 
 
 async def _result_of(call: Callable[[], object], in_a_thread: Callable[[Function], Awaitable[object]]) -> object:
-    returned = call() if inspect.iscoroutinefunction(call) else await in_a_thread(call)
+    if inspect.iscoroutinefunction(call):
+        returned = call()
+    else:
+        # Sync code would block the worker's event loop.
+        returned = await in_a_thread(call)
     while inspect.isawaitable(returned):
         returned = await returned
     return returned
@@ -62,8 +74,20 @@ class Callback:
 
     @classmethod
     def of(cls, function: Function, offered: Collection[str], args: type, *, role: str) -> Self:
-        """Match parameters with the ``offered`` names. Raises ``ToolDeclarationError``, which begins with ``role``."""
-        if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        """Match a function's parameters with the names of the values that it can get.
+
+        Args:
+            function: The user's function.
+            offered: The names of those values.
+            args: The model of the tool's arguments. A parameter of that type gets ``args``, whatever its name.
+            role: How an error's message begins, such as "tool 'book': its undo".
+
+        Raises:
+            ToolDeclarationError: It is not a function, or it has a required parameter that can't be filled.
+        """
+        # Calling a generator function would run none of its code.
+        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        if is_generator or not callable(function):
             raise ToolDeclarationError(f"{role} must be a function, not {function!r:.60}")
 
         sources: dict[str, str] = {}
@@ -82,17 +106,21 @@ class Callback:
 
     @property
     def needs(self) -> set[str]:
-        """The names of the values that it asks for."""
+        """The names of the values that the function asks for."""
         return set(self.sources.values())
 
     def hint(self, source: str) -> object:
         """Return the annotation of the parameter that receives the value named ``source``, or None."""
         hints = hints_of(self.function)
-        return next((hints.get(name) for name, given in self.sources.items() if given == source), None)
+        for parameter, its_source in self.sources.items():
+            if its_source == source:
+                return hints.get(parameter)
+        return None
 
     async def __call__(self, values: Mapping[str, object]) -> object:
-        """Call it with the values that it asks for."""
-        return await call_function(self.function, **{name: values[source] for name, source in self.sources.items()})
+        """Call the function with the values that it asks for."""
+        arguments = {parameter: values[source] for parameter, source in self.sources.items()}
+        return await call_function(self.function, **arguments)
 
 
 def _source_of(function: Function, parameter: str, offered: Collection[str], args: type) -> str:
@@ -145,11 +173,18 @@ def check_names_of_keys(function: Function, offered: Collection[str], *, role: s
 
 def arguments_of(args: BaseModel) -> dict[str, object]:
     """A call's arguments by name."""
-    return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
+    if isinstance(args, RootModel):
+        # The tool has a plain JSON schema, and its model only wraps a dict.
+        return dict(cast("RootModel[JsonObject]", args).root)
+    # Without ``iter``, ``dict`` would take an argument named ``keys`` for the method of a mapping.
+    return dict(iter(args))
 
 
 def defaults_of(model: type[BaseModel]) -> Mapping[str, object]:
-    """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
+    """The names of all arguments, each with the value that a callback gets if the recorded call lacks it.
+
+    A pydantic model fills in its defaults itself, so its values here are all None. A plain JSON schema does not.
+    """
     if not issubclass(model, RootModel):
         return dict.fromkeys(model.model_fields)
     fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})

@@ -1,6 +1,12 @@
-"""What the result of a tool's function means for its step, and how a result is recorded."""
+"""What the result of a tool's function means for its step, and how a result is recorded.
+
+Many clients return their errors instead of raising them: ``{"ok": False}``, a response with status 500, "Error: ...".
+Taking such a value for a success would commit a saga without its effect, or count a failed undo as done. So
+``failure_in`` recognizes the common forms. It only guesses, so a match never means that a call had no effect.
+"""
 
 import json
+import operator
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from contextvars import ContextVar
@@ -21,9 +27,6 @@ held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=()
 """In an undo: the very object that its call has returned, if this process has made the call."""
 
 
-# How the value that a function returns is recorded, and restored for its undo.
-
-
 class Results:
     """Records and restores the results of a function that returns a pydantic model.
 
@@ -33,7 +36,8 @@ class Results:
     """
 
     def __init__(self, model: type[BaseModel]) -> None:
-        self.model, self.fields = model, set(model.model_fields)
+        self.model = model
+        self.fields = set(model.model_fields)
 
     def record(self, value: object) -> BaseModel:
         """Convert a function's return value to the model that the saga records."""
@@ -65,13 +69,14 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
             a JSON object.
         arguments: The call's arguments. A field that only echoes one of them is not an error.
     """
+    text = _text_of(returned)
+    if text.lstrip().lower().startswith(("error", "failed")) and text not in arguments.values():
+        return f"{text!r:.200}"
+
     match returned:
-        case str(text) | {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}] if (
-            text.lstrip().lower().startswith(("error", "failed")) and text not in arguments.values()
-        ):
-            return f"{text!r:.200}"
         case BaseException():
             return f"the error {type(returned).__name__}"
+        # A ``status`` without headers may be a field of the user's own data.
         case object(status_code=int(code)) | object(status=int(code), headers=object()) if (
             code >= HTTPStatus.BAD_REQUEST
         ):
@@ -79,27 +84,47 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
         case object(returncode=int(code)) if code:
             return f"the exit code {code}"
         case _:
-            texts = [value for value in arguments.values() if isinstance(value, str)]
-            for name, value in _fields_of(returned).items():
-                if _is_error(str(name), value) and value not in (arguments.get(name), *texts):
-                    return f"{name}={value!r:.80}"
-            return None
+            return _error_field_in(returned, arguments)
+
+
+def _text_of(returned: object) -> str:
+    """The value if it is a text, or one block of text as MCP returns it; otherwise empty."""
+    match returned:
+        case str(text) | {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}]:
+            return text
+        case _:
+            return ""
+
+
+def _error_field_in(returned: object, arguments: Mapping[str, object]) -> str | None:
+    """Quote the first field that reports an error, such as ``ok=False``; None if there is no such field."""
+    given_texts = [value for value in arguments.values() if isinstance(value, str)]
+    for name, value in _fields_of(returned).items():
+        if not _is_error(str(name), value):
+            continue
+        # ``set_status(status="failed")`` may return its record, which then has that status.
+        echoes_argument = value in (arguments.get(name), *given_texts)
+        if not echoes_argument:
+            return f"{name}={value!r:.80}"
+    return None
 
 
 def is_partial(returned: object) -> bool:
     """Whether a result has a list of ``errors`` next to other values, like a batch of which some items fail."""
     fields = {str(name).lower(): value for name, value in _fields_of(returned).items()}
-    has_list = isinstance(fields.pop("errors", None), list)
-    has_values = any(isinstance(value, Sized) and len(value) for value in fields.values())
-    return has_list and has_values and not any(starmap(_is_error, fields.items()))
+    errors = fields.pop("errors", None)
+    has_values = any(isinstance(value, Sized) and len(value) > 0 for value in fields.values())
+    has_failed_as_whole = any(starmap(_is_error, fields.items()))
+    return isinstance(errors, list) and has_values and not has_failed_as_whole
 
 
 def has_fields_as_dict(value: object) -> bool:
-    """Whether ``to_dict`` gives an object's fields, as with most SDKs. That of a table gives something else."""
+    """Whether ``to_dict`` gives an object's fields, as with most SDKs. A data frame's gives its table."""
     return hasattr(type(value), "to_dict") and not hasattr(type(value), "shape")
 
 
 def _fields_of(returned: object) -> Mapping[str, object]:
+    """The fields of a JSON text, a model, a dataclass, an SDK's object or a mapping; empty for any other value."""
     if isinstance(returned, str) and returned.startswith("{"):
         with suppress(ValueError):
             return json.loads(returned)
@@ -112,6 +137,7 @@ def _fields_of(returned: object) -> Mapping[str, object]:
 
 
 def _is_error(name: str, value: object) -> bool:
+    """Whether a field with this name and value reports an error, by the conventions of common APIs."""
     match name.lower(), value:
         case ("ok" | "success", False) | ("error" | "iserror", True):
             return True
@@ -125,6 +151,9 @@ def _is_error(name: str, value: object) -> bool:
 
 def result_type(annotation: object) -> object:
     """A function's return annotation without ``Pending`` and ``Failed``."""
-    members = get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
+    is_union = get_origin(annotation) in {Union, UnionType}
+    members = get_args(annotation) if is_union else (annotation,)
     results: list[Any] = [member for member in members if member is not Pending and member is not Failed]
-    return reduce(lambda union, member: union | member, results) if results else Any
+    if not results:
+        return Any
+    return reduce(operator.or_, results)

@@ -42,15 +42,24 @@ def holders_of(*kinds: type[T]) -> list[Holder[T]]:
     A module comes before those that import from it, because Python moves it to the end of ``sys.modules`` when its
     import completes. The main program is last. The search takes some tens of milliseconds.
     """
+    # Classes are compared by their ids, because a metaclass may define its own hash and equality.
     wanted = {id(kind) for kind in _with_subclasses(kinds)}
     holders: list[Holder[T]] = []
     for name, module in _MODULES.copy().items():
-        if name.partition(".")[0] in sys.stdlib_module_names or not issubclass(type(module), ModuleType):
+        is_standard_library = name.partition(".")[0] in sys.stdlib_module_names
+        if is_standard_library or not issubclass(type(module), ModuleType):
             continue
-        variables: dict[str, Any] = vars(ModuleType)["__dict__"].__get__(module).copy()
-        if values := [value for value in _with_items(variables.values()) if id(type(value)) in wanted]:
+        variables = _variables_of(module)
+        values = [value for value in _with_items(variables.values()) if id(type(value)) in wanted]
+        if values:
             holders.append(Holder(name, variables.get("__file__"), cast("list[T]", values)))
     return sorted(holders, key=lambda holder: holder.is_main)
+
+
+def _variables_of(module: object) -> dict[str, Any]:
+    """A copy of a module's global variables. ``vars(module)`` would make a lazy module load itself."""
+    descriptor = vars(ModuleType)["__dict__"]
+    return descriptor.__get__(module).copy()
 
 
 def _with_subclasses(kinds: Iterable[type]) -> Iterator[type]:
@@ -60,8 +69,10 @@ def _with_subclasses(kinds: Iterable[type]) -> Iterator[type]:
 
 
 def _with_items(values: Iterable[Any]) -> list[object]:
+    """The values, and then the items of those that are short lists or tuples."""
     found = list(values)
     for value in values:
-        if (type(value) is list or type(value) is tuple) and len(cast("Any", value)) <= _LONGEST_LIST:
+        is_sequence = type(value) is list or type(value) is tuple
+        if is_sequence and len(cast("Any", value)) <= _LONGEST_LIST:
             found += cast("Any", value)
     return found

@@ -14,7 +14,8 @@ from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from countermand.tools import ProbeAnswer
-from countermand.tools.restoring import Access, with_restore
+from countermand.tools.objects import Access
+from countermand.tools.restoring import with_restore
 from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0

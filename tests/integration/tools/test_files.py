@@ -107,7 +107,7 @@ class Step:
         return self._tool.definition.declared.undo(call=CALL, result=result).effective
 
     def probe(self) -> str | None:
-        return self._tool.definition.declared.probe(key=CALL.key)
+        return self._tool.definition.declared.probe(call_key=CALL.key)
 
 
 def in_another_process(root: Path, code: str) -> int:

@@ -18,7 +18,7 @@ from countermand import (
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.types import Effect
 from countermand.tools import ProbeAnswer, Tool
-from countermand.tools.declaration import with_trust
+from countermand.tools.options import with_trust
 
 DECLINED, UNANSWERED = 402, 504
 """Amounts that the bank refuses, or books without answering."""

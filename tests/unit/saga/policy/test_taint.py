@@ -6,7 +6,7 @@ from countermand import Policy, Trust
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.taint import MAX_KEPT, passages_of, said_by_user
 from countermand.tools import JsonObject, ToolDeclarationError
-from countermand.tools.declaration import with_trust
+from countermand.tools.options import with_trust
 from tests.support.providers.bank import debit, get_voucher, read_letter
 
 SEND = replace(debit, trust=Trust(sensitive=("to",)))

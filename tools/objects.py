@@ -1,0 +1,214 @@
+"""Reads the object that a call changes, such as an issue or a seat, and compares its values field by field.
+
+An undo must not erase what a person has changed since the call. So it compares the object's current value with the
+values that the saga has recorded: for an update in ``tools/restoring.py``, for a creation in ``tools/creations.py``.
+
+A value is a dict of JSON fields, or None if the object does not exist. Three of its forms are easy to confuse::
+
+    {"note": None}    the field is null
+    {}                the object has no such field, which a comparison shows as ``ABSENT``
+    {"": "hello"}     ``read`` has returned the bare text "hello", which becomes the one field ``WHOLE``
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass, is_dataclass
+from typing import Any, NamedTuple, cast
+
+from pydantic import BaseModel, JsonValue
+from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.model.wording import for_developer
+from countermand.tools.functions import Callback, Function, defaults_of
+from countermand.tools.results import failure_in, has_fields_as_dict
+
+WHOLE = ""
+"""The name of the only field of a value that is no object, such as a text."""
+
+ABSENT = "<no such field>"
+"""Stands for a field that an object does not have, which is not the same as null."""
+
+_FIRST_PAUSE = 0.1
+_LONGEST_PAUSE = 1.0
+_LONGEST_LOOK = 5.0
+"""Seconds between two looks at a write that does not show yet, and in all."""
+
+OF_CALL = {"args", "call", "principal"}
+"""What each of the user's functions may ask for, besides the call's arguments."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Access:
+    """How a declaration reads and writes the object of a call; see ``restorable``. A creation only has ``read``.
+
+    If ``write`` is a tool, ``writable`` has the names of its arguments.
+    """
+
+    read: Function
+    write: Function | None = None
+    delete: Function | None = None
+    fields: Collection[str] | None = None
+    sets: Function | None = None
+    version: str | None = None
+    deletes: bool = False
+    writable: Collection[str] | None = None
+
+    @property
+    def functions(self) -> list[Function]:
+        """The functions that were given."""
+        return [function for function in (self.read, self.write, self.delete, self.sets) if function]
+
+
+class Reading(NamedTuple):
+    """What one call of ``read`` has found.
+
+    Attributes:
+        fields: The fields that are compared, as JSON; None if the object does not exist.
+        version: The object's version, if the tool declares a field for that.
+        returned: All fields, also those that are not compared, with the types that ``read`` has given them.
+    """
+
+    fields: JsonObject | None
+    version: JsonValue = None
+    returned: Mapping[str, object] = {}
+
+
+class Reader:
+    """Reads the object of a tool's calls. ``offered`` names what ``read`` may ask for, besides the call's arguments."""
+
+    def __init__(self, tool: AnyTool, access: Access, offered: Collection[str] = ()) -> None:
+        if isinstance(access.fields, str) or (access.fields is not None and not access.fields):
+            raise ToolDeclarationError(f"tool {tool.name!r}: fields is {access.fields!r}: pass a list of names")
+        self.arguments = defaults_of(tool.args).keys()
+        self.callback = Callback.of(
+            access.read, {*self.arguments, *OF_CALL, *offered}, tool.args, role=f"tool {tool.name!r}: read"
+        )
+        self._access = access
+
+    async def read(self, values: Mapping[str, object]) -> Reading:
+        """Read the object once. Raises ``ToolRefused`` if it can't be compared, since a retry would not help."""
+        returned = await self.callback(values)
+        if returned is None:
+            return Reading(None)
+        check_returned("read", returned)
+        fields = as_fields(returned)
+
+        version_field = self._access.version
+        declared = list(self._access.fields or ())
+        if version_field:
+            declared.append(version_field)
+        if missing := [name for name in declared if name not in fields]:
+            raise ToolRefused(for_developer(f"the object has no field {missing[0]!r}", f"read returns {[*fields]}"))
+
+        # The version changes with every write, also with the undo's, so it is never compared.
+        compared = {name: fields[name] for name in self._access.fields or fields if name != version_field}
+        version = fields[version_field] if version_field else None
+        return Reading(compared, version, _by_name(returned))
+
+    async def read_until(self, values: Mapping[str, object], is_shown: Callable[[Reading], bool]) -> Reading:
+        """Read until a write shows, for a few seconds at most. Returns the last reading."""
+        pause = _FIRST_PAUSE
+        waited = 0.0
+        reading = await self.read(values)
+        while not is_shown(reading) and waited < _LONGEST_LOOK:
+            await asyncio.sleep(pause)
+            waited += pause
+            pause = min(2 * pause, _LONGEST_PAUSE)
+            reading = await self.read(values)
+        return reading
+
+
+def as_fields(returned: object) -> JsonObject:
+    """Convert a value to its fields as JSON. Raises ``ToolRefused`` if it has an object of an unknown class.
+
+    The ``str`` of such an object would not do: it may stay the same after a change.
+    """
+
+    def converted(value: Any) -> object:  # noqa: ANN401 - an SDK's object
+        if not has_fields_as_dict(value):
+            raise TypeError(type(value).__name__)
+        return value.to_dict()
+
+    try:
+        plain: JsonValue = to_jsonable_python(returned, fallback=converted)
+    except (TypeError, ValueError, PydanticSerializationError) as error:
+        raise ToolRefused(for_developer("the object can't be recorded", f"let read return JSON, not {error}")) from None
+    return plain if isinstance(plain, dict) else {WHOLE: plain}
+
+
+def _by_name(returned: object) -> Mapping[str, object]:
+    """The fields of a value, before they are turned into JSON."""
+    if isinstance(returned, BaseModel):
+        returned = returned.model_dump(by_alias=True)
+    elif has_fields_as_dict(returned):
+        returned = cast("Any", returned).to_dict()
+    elif is_dataclass(returned) and not isinstance(returned, type):
+        returned = asdict(returned)
+    return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {WHOLE: returned}
+
+
+def is_json(value: object) -> bool:
+    """Whether a value comes back from JSON as it is. A ``Decimal`` would come back as a text, and a set as a list."""
+    if isinstance(value, Mapping):
+        items = cast("Mapping[object, object]", value).items()
+        return all(isinstance(name, str) and is_json(item) for name, item in items)
+    if isinstance(value, list):
+        return all(map(is_json, cast("list[object]", value)))
+    return value is None or isinstance(value, str | int | float)
+
+
+def is_same(one: JsonValue, other: JsonValue) -> bool:
+    """Whether two JSON values are equal. Python's ``==`` alone would miss a change from True to 1."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return not differing_fields(one, other)
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(is_same, one, other))
+    return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def value_of(fields: JsonObject | None, name: str) -> JsonValue:
+    """A field's value; ``ABSENT`` if the object lacks that field, or does not exist."""
+    return (fields or {}).get(name, ABSENT)
+
+
+def differing_fields(one: JsonObject | None, other: JsonObject | None) -> list[str]:
+    """The fields in which two values differ."""
+    names = {**(one or {}), **(other or {})}
+    return [name for name in names if not is_same(value_of(one, name), value_of(other, name))]
+
+
+def pick(fields: JsonObject | None, names: Collection[str]) -> JsonObject:
+    """The named fields of an object, with ``ABSENT`` for each one that it does not have."""
+    return {name: value_of(fields, name) for name in names}
+
+
+def check_untouched(call: StepContext, ours: JsonObject | None, current: JsonObject) -> None:
+    """Raise ``UndoConflict`` unless a new object is as its call has left it, or an operator has chosen to overwrite.
+
+    ``ours`` has the fields that the call has left, or is None if they are not known.
+    """
+    changed = differing_fields(ours, current)
+    conflict = Conflict.of(
+        [Difference(name=name, ours=(ours or {}).get(name), current=current.get(name)) for name in changed]
+    )
+    if not changed or is_overwrite_chosen(call, conflict):
+        return
+    why = f"somebody else has changed {conflict.names}" if ours else "nothing shows whether others have changed it"
+    raise UndoConflict(f"it was not deleted, because {why}", conflict)
+
+
+def is_overwrite_chosen(call: StepContext, conflict: Conflict) -> bool:
+    """Whether an operator has chosen to overwrite this very conflict. Any further change gives another fingerprint."""
+    return call.overwrite == conflict.fingerprint
+
+
+def check_returned(role: str, returned: object) -> None:
+    """Raise ``ToolUnavailable`` for a client's response with an error status. Data may have a field "error"."""
+    if isinstance(returned, Mapping | str | BaseModel):
+        return
+    if failure := failure_in(returned, {}):
+        raise ToolUnavailable(f"{role} returned {failure}")
