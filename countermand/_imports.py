@@ -32,7 +32,8 @@ def needs_extra(extra: str, feature: str) -> Generator[None]:
     except ImportError as error:
         # The command line's parser raises an error of its own from the original one.
         original = error.__cause__ if isinstance(error.__cause__, ImportError) else error
-        if (original.name or "countermand").startswith("countermand"):
+        if not original.name or original.name.startswith("countermand"):
+            # Installing an extra would not repair this.
             raise
         raise ExtraMissing(extra, feature) from error
 
@@ -43,11 +44,15 @@ def install_command(extra: str) -> str:
     It names the packages, not ``countermand[extra]``, which pip might look for on an index.
     """
     marker = re.compile(rf"""extra == ['"]{extra}['"]""")
-    packages = [line.partition(";")[0].strip() for line in requires("countermand") or () if marker.search(line)]
-    # The environments that uv creates have no pip.
-    pip = (
-        [sys.executable, "-m", "pip", "install"] if find_spec("pip") else ["uv", "pip", "install", "-p", sys.executable]
-    )
+    # A requirement looks like ``redis>=5; extra == "cache"``.
+    requirements = requires("countermand") or ()
+    packages = [line.partition(";")[0].strip() for line in requirements if marker.search(line)]
+
+    if find_spec("pip"):
+        pip = [sys.executable, "-m", "pip", "install"]
+    else:
+        # The environments that uv creates have no pip.
+        pip = ["uv", "pip", "install", "-p", sys.executable]
     return shlex.join([*pip, *packages])
 
 
@@ -60,12 +65,14 @@ def exports(package: str, *, extra: str = "") -> tuple[Callable[[str], object], 
     If the package needs an ``extra`` that is not installed, each name raises ``ExtraMissing``.
     """
     stub = Path(import_module(package).__path__[0], "__init__.pyi").read_text("utf-8")
-    module_of = {name: module for module, name in re.findall(r"^from (\S+) import (\w+) as \2$", stub, re.MULTILINE)}
+    imports = re.findall(r"^from (\S+) import (\w+) as \2$", stub, re.MULTILINE)
+    module_of = {name: module for module, name in imports}
 
     def load(name: str) -> object:
         if name not in module_of:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        with needs_extra(extra, package) if extra else nullcontext():
+        explaining_failure = needs_extra(extra, package) if extra else nullcontext()
+        with explaining_failure:
             return getattr(import_module(module_of[name]), name)
 
     return load, sorted(module_of)

@@ -1,4 +1,8 @@
-"""All settings: from the environment (``COUNTERMAND_*``), from ``.env``, or in code."""
+"""All settings: from the environment (``COUNTERMAND_*``), from ``.env``, or in code.
+
+An invalid value is reported in one line that names its variable. A URL may contain a password, so these checks never
+let a parser's own message through if it could quote the value.
+"""
 
 import os
 import re
@@ -37,7 +41,10 @@ OF_BEHAVIOUR = frozenset(
 """The settings that control how sagas behave. Others may name a server, a database or a person."""
 
 _OF_CODE = frozenset({"graph", "tools", "build_id", "drain_seconds", "record_runs"})
+"""The settings that name the user's code, and say how it is run."""
+
 _OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
+"""The settings by which a test passes its own servers on to the processes that it starts."""
 
 _LAST_PORT = 65535
 
@@ -100,29 +107,40 @@ def database_location(place: str) -> str:
     Raises:
         ValueError: It is invalid. The message does not contain the URL.
     """
-    if "://" not in place and without_password(place) != place:
-        raise ValueError(_NO_DATABASE)
-    if "://" in place:
-        # Imported only if it is set, like the Redis client.
-        from sqlalchemy import make_url  # noqa: PLC0415
-        from sqlalchemy.exc import ArgumentError  # noqa: PLC0415
+    if "://" not in place:
+        if without_password(place) != place:
+            # This is a mistyped URL. As a path, it would put the password into a file's name.
+            raise ValueError(_NO_DATABASE)
+        return place
 
-        try:
-            url = make_url(place)
-        except (ArgumentError, ValueError) as error:
-            raise ValueError(_NO_DATABASE) from error
-        if "@" in f"{url.host}{url.database if url.host else ''}":
-            raise ValueError(_NOT_ENCODED)
+    # Imported only if it is set, like the Redis client.
+    from sqlalchemy import make_url  # noqa: PLC0415
+    from sqlalchemy.exc import ArgumentError  # noqa: PLC0415
+
+    try:
+        url = make_url(place)
+    except (ArgumentError, ValueError) as error:
+        raise ValueError(_NO_DATABASE) from error
+    # An "@" in a password ends it early, and its rest becomes the host or the database. Without a host, the database
+    # is a file, whose path may have an "@".
+    if url.host and "@" in f"{url.host}{url.database}":
+        raise ValueError(_NOT_ENCODED)
     return place
 
 
 def _check_credentials(url: str) -> None:
-    """Refuse a URL whose password would be read as its host, port or path, which errors show."""
+    """Refuse a URL whose password would be read as its host, port or path, which errors show.
+
+    In ``redis://user:ab/cd@host``, the slash ends the host early, so the "@" appears in the path.
+    """
     try:
         parts = urlsplit(url)
     except ValueError as error:
         raise ValueError(_NOT_ENCODED) from error
-    if parts.netloc and "@" in parts.path + parts.query.partition("=")[0] + parts.fragment:
+    # The values in a query may have an "@" of their own.
+    first_query_name = parts.query.partition("=")[0]
+    after_host = parts.path + first_query_name + parts.fragment
+    if parts.netloc and "@" in after_host:
         raise ValueError(_NOT_ENCODED)
 
 
@@ -134,10 +152,11 @@ def server_url(url: str) -> str:
     """
     try:
         parts = urlsplit(url)
-        good = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
+        is_valid = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError:
-        good = False
-    if not good or re.search(r"[\s\x00-\x1f]", url):
+        is_valid = False
+    # ``urlsplit`` silently drops some white space and control characters.
+    if not is_valid or re.search(r"[\s\x00-\x1f]", url):
         raise ValueError(f"{without_password(url)!r} is not a server's URL, such as http://localhost:8700")
     return url
 
@@ -151,18 +170,20 @@ def rates_in(text: str) -> dict[str, float]:
     rates: dict[str, float] = {}
     for pair in filter(None, text.replace(" ", "").split(",")):
         match = re.fullmatch(r"([^=]+)=(\d+(?:\.\d+)?)", pair)
-        if match is None or not float(match[2]):
+        if match is None or float(match[2]) == 0:
             raise ValueError(f"{pair!r} is not a provider and its calls per second, such as stripe=20")
         rates[match[1]] = float(match[2])
     return rates
 
 
 def _rates(text: str) -> str:
+    """Check the rates, but keep their text: ``Settings.environment`` passes it on to other processes."""
     rates_in(text)
     return text
 
 
 def _world_url(url: str) -> str:
+    """Like ``server_url``, with a message that leaves the URL out: ``_describe`` adds the value itself."""
     try:
         return server_url(url)
     except ValueError as error:
@@ -171,13 +192,17 @@ def _world_url(url: str) -> str:
 
 def _issuer(url: str) -> str:
     """Check the URL of an identity provider: whoever can change its keys in transit can sign in as anyone."""
-    if url and urlsplit(server_url(url)).scheme != "https" and urlsplit(url).hostname not in {"localhost", "127.0.0.1"}:
+    if not url:
+        return url
+    parts = urlsplit(server_url(url))
+    is_local = parts.hostname in {"localhost", "127.0.0.1"}
+    if parts.scheme != "https" and not is_local:
         raise ValueError("not an https:// URL")
     return url
 
 
 def _with_profile(given: dict[str, object]) -> dict[str, object]:
-    """Add the address and the namespace of the profile that ``temporal_profile`` names."""
+    """Add the address and the namespace of the profile that ``temporal_profile`` names, unless they are given."""
     name = given.get("temporal_profile")
     if not name:
         return given
@@ -193,17 +218,27 @@ def _with_profile(given: dict[str, object]) -> dict[str, object]:
 
 
 def _confined(given: dict[str, object]) -> dict[str, object]:
-    """In a test, drop the settings that may name production's servers, unless they are declared to be for tests."""
+    """In a test, drop the settings that may name production's servers, unless they are declared to be for tests.
+
+    A developer's ``.env`` may point at production, and a test that loads the application would then run sagas there.
+    """
     folder = os.environ.get(TEST_FOLDER)
     if not folder:
         return given
+
     allowed = OF_BEHAVIOUR | _OF_CODE
-    if str(given.get("test_server")).lower() in {"1", "true", "yes", "on"}:
-        if str(given.get("state_folder")) != folder:
+    # The values are not validated yet, so a flag may still be a text.
+    are_test_servers = str(given.get("test_server")).lower() in {"1", "true", "yes", "on"}
+    if are_test_servers:
+        is_from_confined_process = str(given.get("state_folder")) == folder
+        if not is_from_confined_process:
+            # The user has set ``test_server``, and so vouches for all settings.
             return given
         # A confined process has passed its servers on. Anything else may still come from ``.env``.
         allowed |= _OF_SERVERS
-    return {name: value for name, value in given.items() if name in allowed} | {"state_folder": folder}
+
+    kept = {name: value for name, value in given.items() if name in allowed}
+    return kept | {"state_folder": folder}
 
 
 class Settings(BaseSettings):
@@ -380,7 +415,10 @@ def _as_variable(value: object) -> str:
 
 
 def _describe(problem: ErrorDetails) -> str:
-    field = Settings.model_fields.get(str(problem["loc"][0]))
-    value = "…" if field and field.annotation is SecretStr else without_password(str(problem["input"]))
+    """One line about an invalid setting: its variable, its value without any secret, and what is accepted."""
+    name = str(problem["loc"][0])
+    field = Settings.model_fields.get(name)
+    is_secret = field is not None and field.annotation is SecretStr
+    value = "…" if is_secret else without_password(str(problem["input"]))
     accepted = problem["msg"].removeprefix("Value error, ")
-    return f"{PREFIX}{str(problem['loc'][0]).upper()}={value!r}: {accepted}"
+    return f"{PREFIX}{name.upper()}={value!r}: {accepted}"

@@ -270,7 +270,10 @@ def _save_copies(folder: Path, paths: Sequence[Path]) -> _Record:
     # The states are those of the copies, so this proves that each copy is exact.
     if any(_state_of(path) != state for path, state in before.items()):
         raise ToolRefused("the file is being changed, or its mode and owner can't be saved")
-    new_folders = [parent for path in paths for parent in path.parents if not parent.exists()]
+
+    new_folders: list[Path] = []
+    for path in paths:
+        new_folders += [parent for parent in path.parents if not parent.exists()]
     return _Record().save(folder, phase="started", before=before, folders=new_folders)
 
 

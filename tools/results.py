@@ -6,7 +6,6 @@ Taking such a value for a success would commit a saga without its effect, or cou
 """
 
 import json
-import operator
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from contextvars import ContextVar
@@ -156,4 +155,4 @@ def result_type(annotation: object) -> object:
     results: list[Any] = [member for member in members if member is not Pending and member is not Failed]
     if not results:
         return Any
-    return reduce(operator.or_, results)
+    return reduce(lambda union, member: union | member, results)

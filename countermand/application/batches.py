@@ -22,10 +22,14 @@ def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
     if isinstance(given, Path):
-        name, content = given.name, given.read_bytes()
+        name = given.name
+        content = given.read_bytes()
     else:
-        records = ({"text": line} if isinstance(line, str) else line for line in given)
-        name, content = "lines", "\n".join(map(json.dumps, records)).encode()
+        # A list is written as a JSONL file, so that one parser checks both.
+        records = [{"text": line} if isinstance(line, str) else line for line in given]
+        name = "lines"
+        content = "\n".join(map(json.dumps, records)).encode()
+
     batch = read_batch(io.BytesIO(content), pack, name=name)
     if batch.bad:
         first = batch.bad[0]
@@ -38,14 +42,19 @@ async def run_to_end(client: Client, lines: Sequence[Line], start: SwarmState, t
     batch_id = start.batch.id
     await swarms.start(client, batch_id, lines, start, task_queue=swarms.queue_of_swarms(task_queue))
     async for status, _ in swarms.watch(client, batch_id):
-        if status.stopped and not status.running and status.ended < status.lines:
+        # A paused batch waits for a person, so waiting for its result could take forever.
+        is_paused = status.stopped and not status.running and status.ended < status.lines
+        if is_paused:
             raise swarms.SwarmConflict(await _why_paused(client, status))
+
     end = await handle_of(client, batch_id).result()
     if end.waiting:
         raise swarms.SwarmConflict(f"batch {batch_id!r} was cancelled: see 'countermand swarm report {batch_id}'")
+
+    # An attempt names its line by its place in the stored batch. A later attempt at a line replaces an earlier one.
     stored = await load_lines(client, end.batch)
-    last = {stored[attempt.place].id: attempt for attempt in end.ended}
-    return await bounded_gather(lambda line: read_line(client, batch_id, line, last[line.id]), lines)
+    last_attempts = {stored[attempt.place].id: attempt for attempt in end.ended}
+    return await bounded_gather(lambda line: read_line(client, batch_id, line, last_attempts[line.id]), lines)
 
 
 async def _why_paused(client: Client, status: SwarmStatus) -> str:

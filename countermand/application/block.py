@@ -1,4 +1,14 @@
-"""``with sagas.transaction():`` around graphs and plain code."""
+"""``with sagas.transaction():`` around graphs and plain code.
+
+A declared tool finds its saga in a context variable. A block sets that variable on entry, and restores it on exit::
+
+    with sagas.transaction():        # begins the saga, and commits it or rolls it back at the end
+        book("flight")
+        with sagas.transaction():    # only joins that saga: its error also fails the outer block
+            book("hotel")
+
+The saga's work runs on the engine's event loop, in another thread. A ``Caller`` waits for it there.
+"""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -23,18 +33,23 @@ class TransactionBlock:
     def __init__(
         self, begin: Callable[[TransactionOptions], Transaction], options: TransactionOptions, key: str | None = None
     ) -> None:
-        outer, self._key = current_scope(), key if key is None else check_key(key)
+        self._key = None if key is None else check_key(key)
         if key is not None and callable(options.principal):
+            # A key belongs to a principal, and is claimed on entry, when no graph has a runtime for that function.
             raise TypeError(
                 "a block with an idempotency_key can't take a function as its principal: pass Principal(user=...)"
             )
+
+        outer = current_scope()
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             if key is not None:
                 raise ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
             self._scope = outer.nested(options)
         else:
             self._scope = CallScope(begin(options), options)
-        self._transaction, self._entered, self._around = self._scope.transaction, False, block_scope.get()
+        self._transaction = self._scope.transaction
+        self._entered = False
+        self._enclosing_scope = block_scope.get()
 
     @property
     def id(self) -> str:
@@ -45,7 +60,9 @@ class TransactionBlock:
     def report(self) -> SagaReport | None:
         """How the saga ended; None while it is open or paused, and if it had no step."""
         report = self._finished.report
-        return None if report is None or report.state is SagaState.OPEN else report
+        if report is None or report.state is SagaState.OPEN:
+            return None
+        return report
 
     @property
     def is_repeat(self) -> bool:
@@ -60,7 +77,9 @@ class TransactionBlock:
     @property
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
-        return self._finished.paused if self._transaction.is_finished else bool(self._transaction.memo.paused)
+        if self._transaction.is_finished:
+            return self._finished.paused
+        return bool(self._transaction.memo.paused)
 
     @property
     def open_until(self) -> datetime | None:
@@ -69,6 +88,7 @@ class TransactionBlock:
 
     @property
     def _finished(self) -> Finished:
+        """How the transaction has ended; while it runs, an ending with no report."""
         state = self._transaction.state
         return state if isinstance(state, Finished) else Finished(None)
 
@@ -78,8 +98,10 @@ class TransactionBlock:
         return self._enter()
 
     async def _claim(self, key: str, caller: Caller) -> None:
-        transaction, principal = self._transaction, self._transaction.options.principal
-        principal = principal if isinstance(principal, Principal) else ANONYMOUS
+        """Claim the idempotency key for this saga, or find the earlier saga that has it."""
+        transaction = self._transaction
+        given = transaction.options.principal
+        principal = given if isinstance(given, Principal) else ANONYMOUS
         # A block has no input: its calls are compared one by one.
         await transaction.claim(Request(key, transaction.engine.task_queue, principal, "block"), caller)
         if transaction.first is not None and transaction.first.is_paused:
@@ -91,8 +113,10 @@ class TransactionBlock:
     def _enter(self) -> Self:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
-        self._entered, self._around = True, block_scope.get()
+        self._entered = True
+        self._enclosing_scope = block_scope.get()
         if self._scope.outer:
+            # The outer block must not commit while this one is still running, as in another task.
             self._transaction.active_runs.add(self)
         block_scope.set(self._scope)
         return self
@@ -100,7 +124,8 @@ class TransactionBlock:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
             finish = partial(closing.finish, self._transaction, error if is_failure(error) else None)
-            _conclude(SyncCaller(self._transaction.engine.submit, finish).wait(), error)
+            finished = SyncCaller(self._transaction.engine.submit, finish).wait()
+            _raise_unless_committed(finished, error)
 
     async def __aenter__(self) -> Self:
         if self._key is not None and not self._entered:
@@ -110,7 +135,8 @@ class TransactionBlock:
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):
             finish = partial(closing.finish, self._transaction, error if is_failure(error) else None)
-            _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait_for_cleanup(), error)
+            finished = await AsyncCaller(self._transaction.engine.submit, finish).wait_for_cleanup()
+            _raise_unless_committed(finished, error)
 
     def _leave(self, error: BaseException | None) -> bool:
         """Restore the enclosing scope. Return True if this is the outermost block, which must end the transaction."""
@@ -122,9 +148,11 @@ class TransactionBlock:
                     "calls were not in it: put 'with sagas.transaction():' in the endpoint"
                 )
             )
-        block_scope.set(self._around)
+        block_scope.set(self._enclosing_scope)
         if not self._scope.outer:
             return True
+
+        # Record the error in the transaction, since the code around this inner block may catch it.
         transaction.fail(error if is_failure(error) else None)
         transaction.active_runs.discard(self)
         if transaction.is_finished and error is None:
@@ -136,15 +164,27 @@ class TransactionBlock:
         return False
 
 
-def _conclude(finished: Finished, error: BaseException | None) -> None:
-    """Raise if the saga failed or rolled back. The block's own error passes if nothing was undone for it."""
-    if error is None and finished.report is None and finished.failure is not None:
-        raise finished.failure
-    if finished.report is None or not finished.notice or finished.has_only_flaw:
+def _raise_unless_committed(finished: Finished, error: BaseException | None) -> None:
+    """Raise if the saga has failed or rolled back. ``error`` is what the block has raised, if anything.
+
+    When this returns, Python lets ``error`` continue unchanged.
+    """
+    if finished.report is None:
+        # There was no step, and so nothing to undo. But the block may have caught an error that has failed it.
+        if error is None and finished.failure is not None:
+            raise finished.failure
         return
+
+    # Without a notice, the saga has committed or is still open. With only a flaw, such as a refused call, the block
+    # has ended normally, and its ``rollback`` option says to keep the effects.
+    if not finished.notice or finished.has_only_flaw:
+        return
+    # A cancellation or a ``KeyboardInterrupt`` must keep its type, and a ``SagaRolledBack`` has its report already.
     if not isinstance(error, Exception | None) or isinstance(error, SagaRolledBack):
         return
     if error is not None and finished.report.state is SagaState.KEPT:
+        # Nothing was rolled back, so the block's own error remains the right one.
         finished.note_on(error)
         return
-    raise finished.note_on(SagaRolledBack(finished.report)) from error or finished.failure
+    cause = error or finished.failure
+    raise finished.note_on(SagaRolledBack(finished.report)) from cause

@@ -107,10 +107,13 @@ class Countermand:
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         if settings is None:
             load_env_file()
-        self.settings, self.activities = settings or Settings(), ToolActivities(Toolset(*tools))
-        self._given, self.activities.listed = tools, tuple(undo_context)
+        self.settings = settings or Settings()
+        self.activities = ToolActivities(Toolset(*tools))
+        self.activities.listed = tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
-        self._lease, self._resume_within = lease, resume_within
+        self._given_tools = tools
+        self._lease = lease
+        self._resume_within = resume_within
         self.interceptors: list[Interceptor] = []
         self.role = Role(metrics=metrics)
         self.graph_loop: GraphLoop | None = None
@@ -546,9 +549,8 @@ class Countermand:
         """
         from countermand.saga.revocation.client import preview_revoke
 
-        role = "customer" if selection.user == by else "operator"
         own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
-        return await preview_revoke(await self.client(), own, actor=f"{role}:{checked_id('by', by)}")
+        return await preview_revoke(await self.client(), own, actor=_actor(by, selection))
 
     async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "Revocation":
         """Revoke the sagas that a preview has promised to undo, and wait for the report. A repeat undoes nothing more.
@@ -564,8 +566,8 @@ class Countermand:
         from countermand.saga.revocation.client import confirm_revoke, read_status
 
         client = await self.client()
-        role = "customer" if (await read_status(client, preview_id)).selection.user == by else "operator"
-        return await confirm_revoke(client, preview_id, actor=f"{role}:{checked_id('by', by)}", reason=reason)
+        status = await read_status(client, preview_id)
+        return await confirm_revoke(client, preview_id, actor=_actor(by, status.selection), reason=reason)
 
     run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)
@@ -610,12 +612,14 @@ class Countermand:
         await asyncio.to_thread(self.close)
 
     def _graph_and_model(self, graph: ServedGraph | None, model: str | None) -> tuple[ServedGraph, str]:
+        """Fill in the defaults of a chat or a batch, and check its model. No model means the graph's own models."""
         from countermand.agents.models.files import grant_model
         from countermand.agents.models.names import check_model_name, with_absolute_paths
 
         if graph is None:
             graph = self.describe(self.tools.load_graph(), name=self.tools.graph_name or "")
-            model = model or (self.settings.model if graph.takes_model else None)
+            if graph.takes_model and not model:
+                model = self.settings.model
         if not model:
             return graph, ""
         if not graph.takes_model:
@@ -627,6 +631,7 @@ class Countermand:
 
     def _begin(self, options: TransactionOptions) -> Transaction:
         engine = self._running_engine()
+        # Async undos run on the application's loop, to which its clients are bound. Sync code has no loop.
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
         transaction = Transaction(engine, options, lease=self._lease, resume_within=self._resume_within)
@@ -650,18 +655,30 @@ class Countermand:
             return None
 
     def _running_engine(self) -> ApplicationEngine:
+        """Return this object's engine. At the first use, and after ``close``, share an equal engine or start one."""
         if (engine := self._engine) is not None:
             engine.check_not_forked()
-        if engine is None or not engine.running or self not in engine.owners:
-            key = (self.task_queue, self.settings, self.role)
-            parts = (*self._given, *self.activities.known.added.values(), *self.interceptors)
-            given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-            start = partial(ApplicationEngine, *given, is_named=self._name is not None, role=self.role)
-            engine = self._engine = _engines.acquire(self, key, parts, start)
-            # A script that is run again has made its context variables again.
-            engine.activities.listed = self.activities.listed
-            self.activities, self.tools = engine.activities, cast("Pack", engine.tools)
+            if engine.running and self in engine.owners:
+                return engine
+
+        key = (self.task_queue, self.settings, self.role)
+        parts = (*self._given_tools, *self.activities.known.added.values(), *self.interceptors)
+        given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
+        start = partial(ApplicationEngine, *given, is_named=self._name is not None, role=self.role)
+        engine = _engines.acquire(self, key, parts, start)
+        self._engine = engine
+
+        # The engine may be from an earlier run of the same script. Use its tools, but this run's context variables.
+        engine.activities.listed = self.activities.listed
+        self.activities = engine.activities
+        self.tools = cast("Pack", engine.tools)
         return engine
+
+
+def _actor(by: str, selection: "Selection") -> str:
+    """Name a person for the audit log. Whoever revokes only their own sagas is a customer."""
+    role = "customer" if selection.user == by else "operator"
+    return f"{role}:{checked_id('by', by)}"
 
 
 def _report_in(result: object) -> SagaReport | None:

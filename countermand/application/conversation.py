@@ -11,6 +11,7 @@ from countermand.agents.calls.transaction import logger
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.messages import TurnResult
+from countermand.saga.model.reports import SagaReport
 
 _LOOK_EVERY = 2.0
 """Seconds between polls for calls that wait for a person or a provider."""
@@ -58,39 +59,54 @@ class Conversation:
             raise ValueError(
                 "a repeat would begin another conversation: pass session= to chat() to use idempotency_key"
             )
+
         chat = await self._connect()
         attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
         message = Say(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
+
         saying: asyncio.Task[TurnTicket] | None = None
         try:
             async with self._admitted():
                 await chat.check_unchanged(self.session)
+                # A message may arrive although its sender is cancelled. The shield keeps the ticket, to stop that turn.
                 saying = asyncio.create_task(chat.say(message, idempotency_key))
                 ticket = await asyncio.shield(saying)
             return await _result(chat, ticket)
         except asyncio.CancelledError:
             if saying is None:
                 raise
-            await chat.cancel(await saying, "its caller stopped waiting")
-            await chat.result(await saying)
+            ticket = await saying
+            await chat.cancel(ticket, "its caller stopped waiting")
+            # Wait for the rollback: the process may be about to exit.
+            await chat.result(ticket)
             raise
 
     say = blocking(asay)
 
 
 async def _result(chat: Chat, ticket: TurnTicket) -> TurnResult:
-    result, announced = asyncio.create_task(chat.result(ticket)), set[str]()
+    """Wait for a turn's result. Meanwhile, log what the turn waits for, so that the program does not seem to hang."""
+    result = asyncio.create_task(chat.result(ticket))
+    logged: set[str] = set()
     try:
-        while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
+        while True:
+            done, _ = await asyncio.wait([result], timeout=_LOOK_EVERY)
+            if done:
+                return result.result()
             report = await chat.report(ticket)
-            for request in report.approvals if report else ():
-                if request.id not in announced:
-                    announced.add(request.id)
-                    logger.warning("%s waits for a person: countermand approvals grant %s", request.tool, request.id)
-            for pending in report.pending if report else ():
-                if report and pending.key not in announced:
-                    announced.add(pending.key)
-                    log_pending(pending, report.id)
-        return result.result()
+            if report is not None:
+                _log_new_waits(report, logged)
     finally:
         result.cancel()
+
+
+def _log_new_waits(report: SagaReport, logged: set[str]) -> None:
+    """Log each approval and pending call once. ``logged`` collects their ids."""
+    for request in report.approvals:
+        if request.id not in logged:
+            logged.add(request.id)
+            logger.warning("%s waits for a person: countermand approvals grant %s", request.tool, request.id)
+    for pending in report.pending:
+        if pending.key not in logged:
+            logged.add(pending.key)
+            log_pending(pending, report.id)

@@ -1,11 +1,19 @@
-"""``ApplicationEngine``: an event loop in a background thread, with an application's client and workers."""
+"""``ApplicationEngine``: an event loop in a background thread, with an application's client and workers.
+
+A saga needs a Temporal worker, and its lease must be renewed, also while the user's code blocks its own thread. So
+these run on a loop of their own. An engine goes through three stages:
+
+1. It is created with an idle loop. A run that has no effect needs no more than that.
+2. The first effect awaits ``client``, which connects and starts the workers.
+3. ``close``, or the exit of the process, rolls back the open transactions, and then stops the workers and the loop.
+"""
 
 import asyncio
 import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedImport] - its exit hook must run after ours
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -95,7 +103,8 @@ class ApplicationEngine(Engine):
         from countermand.runtime.client import options_of  # noqa: PLC0415
         from countermand.runtime.serving import serving  # noqa: PLC0415
 
-        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey and monkey.is_module_patched("threading"):
             raise CountermandError(
                 "gevent's monkey patching is not supported, as Temporal needs real threads: use threads, processes or "
                 "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
@@ -103,9 +112,14 @@ class ApplicationEngine(Engine):
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
+        self.limits_models = settings.model_rate is not None
+        self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
+
         # A process that only runs graphs is no part of a build: the sagas of any build must reach it.
         build_id = (role.build_id or settings.build_id) if role.queues else None
         self.deployment = deployment_of(task_queue, build_id) if build_id else None
+
+        # These only prepare the workers. ``_run_workers`` starts them, and again after a failure.
         runtime = runtime_with_metrics(role.metrics) if role.metrics else role.runtime
         serve = partial(
             serving, settings, queues=role.queues, runtime=runtime, patience=role.patience, drains=role.is_worker
@@ -118,18 +132,20 @@ class ApplicationEngine(Engine):
             interceptors=interceptors,
             build_id=build_id,
         )
-        self.limits_models = settings.model_rate is not None
-        self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
         # The queue of the settings is not part of the application's version: other applications serve it too.
         shared = role.shared_tools
         self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
         self._read_options = partial(options_of, settings)
-        self._interceptors, self._is_named, self._role = interceptors, is_named, role
+
+        self._interceptors = interceptors
+        self._is_named = is_named
+        self._role = role
         self._graphs: dict[str, HostedGraph] = {}
         self._pid = os.getpid()
         self._stop = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         self._client: asyncio.Future[Client] = self._loop.create_future()
+
         self._thread = threading.Thread(target=self._run, name="countermand", daemon=True)
         self._thread.start()
         # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
@@ -149,12 +165,14 @@ class ApplicationEngine(Engine):
     @override
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         if not self.running:
+            # Otherwise Python would warn that the coroutine was never awaited.
             work.close()
             self.check_not_forked()
             raise CountermandError("this Countermand was closed while the transaction was open")
         future = super().submit(work)
         if threading.current_thread() is self._thread:
-            # The garbage collector can close an abandoned stream in any thread.
+            # The garbage collector can close an abandoned stream in any thread, also in this one. The work is
+            # submitted, but waiting for it here would block the very loop that has to run it.
             raise CountermandError("Countermand's own thread can't wait for a transaction")
         return future
 
@@ -164,6 +182,7 @@ class ApplicationEngine(Engine):
         if self._serving is None or self._serving.done():
             self._client = self._loop.create_future()
             self._serving = asyncio.create_task(self._serve())
+        # All callers share this future, so one that is cancelled must not cancel it.
         return await asyncio.shield(self._client)
 
     async def serve_graph(self, name: str, graph: "HostedGraph", drain_seconds: float) -> None:
@@ -185,22 +204,35 @@ class ApplicationEngine(Engine):
             self._thread.join(2 * (_EXIT_WITHIN.total_seconds() + self.drain_seconds))
 
     def _run(self) -> None:
+        """The engine's thread: run the loop until ``_finish`` stops it, and then end its tasks."""
         self._loop.run_until_complete(self._stop.wait())
-        for tasks, drain in (({self._serving} if self._serving else None, self.drain_seconds), (None, 0)):
-            if pending := tasks or asyncio.all_tasks(self._loop):
-                for task in pending:
-                    task.cancel()
-                self._loop.run_until_complete(asyncio.wait(pending, timeout=_EXIT_WITHIN.total_seconds() / 2 + drain))
+
+        # The workers go first, because their shutdown still needs their own tasks.
+        patience = _EXIT_WITHIN.total_seconds() / 2
+        first = {self._serving} if self._serving else asyncio.all_tasks(self._loop)
+        self._cancel_and_wait(first, patience + self.drain_seconds)
+        self._cancel_and_wait(asyncio.all_tasks(self._loop), patience)
         self._loop.close()
 
+    def _cancel_and_wait(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+        if not tasks:
+            return
+        for task in tasks:
+            task.cancel()
+        self._loop.run_until_complete(asyncio.wait(tasks, timeout=seconds))
+
     async def _finish(self) -> None:
+        """Do what must precede an exit, within a time limit, and then let the thread stop."""
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                runs_undos = self._role.queues is not None and not self._role.is_worker
-                if runs_undos and self._client.done() and self._client.exception() is None:
+                waits_for_others = self._role.queues is not None and not self._role.is_worker
+                if waits_for_others and self._is_connected():
                     await self._finish_others(self._client.result())
         self._stop.set()
+
+    def _is_connected(self) -> bool:
+        return self._client.done() and self._client.exception() is None
 
     async def _finish_others(self, client: Client) -> None:
         """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
@@ -218,6 +250,7 @@ class ApplicationEngine(Engine):
                 await self._run_workers()
             except Exception as error:
                 if not self._client.done():
+                    # The workers have not started. The callers get the error, and the next one connects again.
                     self._client.set_exception(error)
                     return
                 if self._role.is_worker or not self.running:  # A dedicated worker exits with the error.
@@ -227,6 +260,7 @@ class ApplicationEngine(Engine):
             await asyncio.sleep(_RESTART_AFTER.total_seconds())
 
     async def _run_workers(self) -> None:
+        """Connect, start all workers, hand the client to those who wait for it, and run until cancelled."""
         async with self._serve_tools() as client, self._serve_shared():
             plugin: Any = client.config()["plugins"][0]
             self.measure_with(client)
@@ -235,6 +269,7 @@ class ApplicationEngine(Engine):
             self.checkpoints = plugin.conversations.checkpointer
             self.options = await asyncio.to_thread(self._read_options)
             self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
+
             if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
                 await _check_namespace(client)
             async with self.worker_for_calls(client, self._interceptors):
@@ -263,7 +298,8 @@ class ApplicationEngine(Engine):
             queue = queue_of_runs(self.task_queue, name)
             if queue not in self.before_exit:
                 worker = graph_worker(client, queue, deployment=self.deployment, drain=drain)
-                self.before_exit[queue] = partial(_stop, worker, asyncio.create_task(worker.run()))
+                working = asyncio.create_task(worker.run())
+                self.before_exit[queue] = partial(_stop, worker, working)
 
     async def _stop_graphs(self) -> None:
         """Stop the graphs' workers, which use the connections of the other workers."""
@@ -272,31 +308,55 @@ class ApplicationEngine(Engine):
         await asyncio.gather(*(stop() for stop in stops), return_exceptions=True)
 
 
+@dataclass(frozen=True)
+class _Recipe:
+    """What an engine was made of.
+
+    Attributes:
+        key: The values that must be equal for the engine to be reused.
+        parts: The objects that must be the very same, such as tools.
+    """
+
+    key: object
+    parts: Sequence[object]
+
+    def matches(self, other: "_Recipe") -> bool:
+        return self.key == other.key and [*map(id, self.parts)] == [*map(id, other.parts)]
+
+
 class Engines:
-    """The registry of a process's engines. It lets a script that is rerun, as by Streamlit, reuse its engine."""
+    """The registry of a process's engines.
+
+    Streamlit runs a script again for each click, and so makes a new ``Countermand`` each time. Without this registry,
+    each of them would start another thread and more workers.
+    """
 
     def __init__(self) -> None:
-        self._running: dict[ApplicationEngine, tuple[object, Sequence[object]]] = {}
+        self._recipes: dict[ApplicationEngine, _Recipe] = {}
         self._lock = threading.Lock()
 
     def acquire(
         self, owner: object, key: object, parts: Sequence[object], start: Callable[[], ApplicationEngine]
     ) -> ApplicationEngine:
         """Add ``owner`` to the engine with an equal ``key`` and identical ``parts``, or to a new one, and return it."""
-        key = (key, *map(id, parts))
+        wanted = _Recipe(key, parts)
         with self._lock:
-            self._running = {engine: made_of for engine, made_of in self._running.items() if engine.running}
-            engine = next((engine for engine, (known, _) in self._running.items() if known == key), None) or start()
-            # The parts are kept, so that no other object gets one of their ids.
-            self._running[engine] = (key, parts)
+            self._recipes = {engine: recipe for engine, recipe in self._recipes.items() if engine.running}
+            matching = [engine for engine, recipe in self._recipes.items() if recipe.matches(wanted)]
+            engine = matching[0] if matching else start()
+            self._recipes[engine] = wanted
             engine.owners.add(owner)
-            for other in [*self._running]:
-                is_idle = not (other.owners or other.transactions or other.activities.used)
-                if other.task_queue == engine.task_queue and is_idle:
-                    # The script has declared its tools again.
-                    del self._running[other]
-                    threading.Thread(target=other.close, name="countermand-close").start()
+            self._close_idle(engine.task_queue)
             return engine
+
+    def _close_idle(self, task_queue: str) -> None:
+        """Close the unused engines of a task queue. A script leaves one each time that it declares its tools again."""
+        for engine in list(self._recipes):
+            is_idle = not (engine.owners or engine.transactions or engine.activities.used)
+            if engine.task_queue == task_queue and is_idle:
+                del self._recipes[engine]
+                # Closing blocks, and the caller holds the lock.
+                threading.Thread(target=engine.close, name="countermand-close").start()
 
 
 async def _stop(worker: Worker, working: asyncio.Task[None]) -> None:

@@ -1,4 +1,9 @@
-"""Finds the ``Countermand`` or the graph that a command names, directly or in ``langgraph.json``."""
+"""Finds the ``Countermand`` or the graph that a command names, directly or in ``langgraph.json``.
+
+``countermand worker app:agent`` must serve a graph as the user's own program would: with its environment variables,
+its tools and its task queue. A project that is written for LangGraph's server should work unchanged, so this module
+also reads that server's ``langgraph.json``, and calls the factories that it may name.
+"""
 
 import asyncio
 import inspect
@@ -22,7 +27,7 @@ from countermand.agents.packs import import_named
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
-from countermand.application.names import module_at, name_after, task_queue_of
+from countermand.application.names import LONGEST_ID, module_at, name_after, task_queue_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.wording import as_one_line
@@ -58,27 +63,42 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
     """
     if ":" in chosen:
         _prepare_current_folder()
-    place, _, attribute = (chosen if ":" in chosen else _look_up(chosen)).rpartition(":")
+        target = chosen
+        named_by = "the command"
+    else:
+        target = _look_up(chosen)
+        named_by = "langgraph.json"
+    place, _, attribute = target.rpartition(":")
     module = _module_at(Path(place).resolve()) if place.endswith(".py") else place
-    graph: Any = import_named(f"{module}:{attribute}", "the command" if ":" in chosen else "langgraph.json")
-    name = f"{module}.{attribute}"[-64:]
-    if isinstance(graph, Countermand):
-        return graph, None, name
-    named: object = graph
-    is_built = not isinstance(named, Pregel | StateGraph)
-    if is_built:
-        graph = _build(named, f"{module}:{attribute}", resources)
-    graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
+    imported: object = import_named(f"{module}:{attribute}", named_by)
+    name = f"{module}.{attribute}"[-LONGEST_ID:]
+    if isinstance(imported, Countermand):
+        return imported, None, name
+
+    is_factory = not isinstance(imported, Pregel | StateGraph)
+    graph: Any = imported
+    if is_factory:
+        graph = _build(graph, f"{module}:{attribute}", resources)
+    if isinstance(graph, StateGraph):
+        graph = cast("Any", graph).compile()
     if not hasattr(graph, "get_subgraphs"):
         raise CountermandError(f"{module}:{attribute} is neither a graph, nor a function that returns or yields one")
+
     sagas = _application_of(graph, module)
-    if is_built:
+    if is_factory:
         sagas.graph_loop = _loop_of_factories()
-    if graph is not named:
-        # No module holds this graph, but it is built for no request, so its tools belong to no user.
-        new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
-        sagas.add(*(tool for tool in new if not has_lifespan(tool)))
+    if graph is not imported:
+        _add_tools(sagas, graph)
     return sagas, graph, name
+
+
+def _add_tools(sagas: Countermand, graph: ChatGraph) -> None:
+    """Let the application undo the calls of a graph that was built here, whose tools no module may hold.
+
+    That is safe, because the graph is built for no request, so its tools belong to no user.
+    """
+    new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
+    sagas.add(*(tool for tool in new if not has_lifespan(tool)))
 
 
 @cache
@@ -107,17 +127,21 @@ def _build(factory: object, name: str, resources: ExitStack) -> object:
         with suppress(TimeoutError):
             holding.result(_CLOSE_WITHIN)
 
+    # ``hold`` ends before the graph is built only if the factory raises.
     holding = _loop_of_factories().submit(hold())
     awaited: list[Future[Any]] = [built, holding]
     wait(awaited, return_when=FIRST_COMPLETED)
-    if not built.done() and (error := holding.exception()):
+    error = None if built.done() else holding.exception()
+    if error:
         raise CountermandError(f"{name} has raised {type(error).__name__}: {as_one_line(error)}") from error
     resources.callback(close)
     return built.result()
 
 
 async def _open(factory: object, stack: AsyncExitStack) -> object:
+    """Call, await and enter a factory, as far as each applies, and return its graph."""
     made: Any = factory
+    # The object that a ``@contextmanager`` function returns is callable too, as a decorator.
     if callable(factory) and not isinstance(factory, AbstractContextManager | AbstractAsyncContextManager):
         # In a thread, since a sync factory may call ``asyncio.run``.
         made = await asyncio.to_thread(factory, **_arguments_for(factory))
@@ -131,6 +155,7 @@ async def _open(factory: object, stack: AsyncExitStack) -> object:
 
 
 def _arguments_for(factory: Callable[..., object]) -> dict[str, object]:
+    """Fill a factory's parameters, by their names or annotations, with an empty config and a runtime without a user."""
     arguments: dict[str, object] = {}
     for name, parameter in inspect.signature(factory).parameters.items():
         if parameter.kind in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}:
@@ -148,7 +173,9 @@ class _ServerRuntime:
     """What a factory reads of LangGraph's ``ServerRuntime``: it is called to execute runs, and for no user."""
 
     access_context = "threads.create_run"
-    user = context = store = None
+    user = None
+    context = None
+    store = None
 
     @property
     def execution_runtime(self) -> "_ServerRuntime":
@@ -172,16 +199,23 @@ def _application_of(graph: object, module: str) -> Countermand:
 
 
 def _look_up(chosen: str) -> str:
-    file = Path(chosen) if chosen.endswith(".json") else _PROJECT
+    """Return the ``module:attribute`` of a graph's name in ``./langgraph.json``, or of a project file's only graph."""
+    is_file = chosen.endswith(".json")
+    file = Path(chosen) if is_file else _PROJECT
     graphs = _prepare_project(file).graphs
-    entries = [entry for name, entry in graphs.items() if name == chosen or chosen.endswith(".json")]
+    entries = [entry for name, entry in graphs.items() if is_file or name == chosen]
     if len(entries) != 1:
         raise CountermandError(
             f"{chosen!r} does not name one graph: use module:variable, as in app:agent, or choose one of the graphs "
             f"in {file}: {', '.join(graphs)}"
         )
-    target = entries[0] if isinstance(entries[0], str) else entries[0].path
-    return str(file.parent / target) if ".py:" in target else target
+
+    entry = entries[0]
+    target = entry if isinstance(entry, str) else entry.path
+    if ".py:" in target:
+        # A file's path is relative to the project's file.
+        return str(file.parent / target)
+    return target
 
 
 def _prepare_current_folder() -> None:
@@ -189,7 +223,8 @@ def _prepare_current_folder() -> None:
     if _PROJECT.is_file():
         _prepare_project(_PROJECT)
     else:
-        os.environ.update(read_env_file(ENV_FILE) | dict(os.environ))
+        for name, value in read_env_file(ENV_FILE).items():
+            os.environ.setdefault(name, value)
 
 
 def _prepare_project(file: Path) -> _Project:
@@ -201,12 +236,18 @@ def _prepare_project(file: Path) -> _Project:
     except ValidationError as error:
         problem = error.errors()[0]
         raise CountermandError(f"{file}: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
-    variables = read_env_file(file.parent / project.env) if isinstance(project.env, str) else project.env or {}
+
+    # ``env`` has either the variables, or the path of a file with them.
+    variables = project.env or {}
+    if isinstance(variables, str):
+        variables = read_env_file(file.parent / variables)
     # The project's own variables take precedence over those that the command has taken from .env.
     defaults = read_env_file(ENV_FILE)
     for name, value in variables.items():
         if os.environ.get(name) in {None, defaults.get(name)}:
             os.environ[name] = value
+
+    # A dependency that does not begin with a dot is a package, not a folder.
     sys.path += [str((file.parent / folder).resolve()) for folder in project.dependencies if folder.startswith(".")]
     return project
 

@@ -20,7 +20,7 @@ from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
 from countermand.tools.top_level import holders_of
 
-_LONGEST_ID = 64
+LONGEST_ID = 64
 
 
 def checked_id(argument: str, value: str) -> str:
@@ -40,8 +40,12 @@ def default_name(application: object, settings: Settings) -> str:
     file = _file_that_holds(application) or _main_script()
     if file is not None and file.is_file():
         return name_after(file, settings)
+
+    # There is no file, as in a notebook.
     folder = Path.cwd()
-    return _as_id(_project_around(folder) or f"{folder.name}-{_digest(bytes(folder))}")
+    if project := _project_around(folder):
+        return _as_id(project)
+    return _as_id(f"{folder.name}-{_digest(bytes(folder))}")
 
 
 def name_after(file: Path, settings: Settings) -> str:
@@ -59,7 +63,8 @@ def name_after(file: Path, settings: Settings) -> str:
 def module_at(file: Path) -> tuple[Path, str]:
     """Return the folder from which a file is imported, and its module's dotted name."""
     root = next(folder for folder in file.parents if not (folder / "__init__.py").exists())
-    return root, ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+    parts = file.relative_to(root).with_suffix("").parts
+    return root, ".".join(parts).removesuffix(".__init__")
 
 
 def _file_that_holds(application: object) -> Path | None:
@@ -77,22 +82,31 @@ def _main_script() -> Path | None:
     if file is None:
         return None
     script = Path(file).resolve()
-    is_installed = script.parent.name in {"bin", "Scripts"} or not {"site-packages", "dist-packages"}.isdisjoint(
-        script.parts
-    )
-    return None if is_installed or script.is_relative_to(sysconfig.get_path("stdlib")) else script
+    if script.parent.name in {"bin", "Scripts"}:
+        return None
+    if "site-packages" in script.parts or "dist-packages" in script.parts:
+        return None
+    if script.is_relative_to(sysconfig.get_path("stdlib")):
+        return None
+    return script
 
 
 def _project_around(folder: Path) -> str | None:
     """The name in the nearest ``pyproject.toml``; None if there is no such file, or it has no name."""
-    files = (each / "pyproject.toml" for each in (folder, *folder.parents))
-    with suppress(OSError, ValueError, StopIteration):
-        match tomllib.loads(next(filter(Path.is_file, files)).read_text("utf-8")):
-            case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
-                return name
-            case _:
-                pass
+    with suppress(OSError, ValueError):
+        for parent in (folder, *folder.parents):
+            file = parent / "pyproject.toml"
+            if file.is_file():
+                return _project_name_in(file)
     return None
+
+
+def _project_name_in(file: Path) -> str | None:
+    match tomllib.loads(file.read_text("utf-8")):
+        case {"project": {"name": str(name)}} | {"tool": {"poetry": {"name": str(name)}}}:
+            return name
+        case _:
+            return None
 
 
 def _script_id(file: Path, state_folder: Path) -> str:
@@ -104,9 +118,12 @@ def _script_id(file: Path, state_folder: Path) -> str:
     folder = state_folder / "scripts"
     make_private_folder(folder)
     records = [folder / f"path-{_digest(bytes(file))}", folder / f"version-{version}"]
+
     # A record is empty while another process writes it, and that process has derived the same id.
     known = {record: record.read_text("utf-8") for record in records if record.exists()}
-    script_id = next(filter(None, known.values()), version)
+    earlier_ids = [content for content in known.values() if content]
+    script_id = earlier_ids[0] if earlier_ids else version
+
     for record in records:
         if not known.get(record):
             record.write_text(script_id, "utf-8")
@@ -120,7 +137,8 @@ def _digest(data: bytes) -> str:
 def _as_id(name: str) -> str:
     """Make a name valid for ``name=``, by which an application can keep it."""
     valid = re.sub(r"[^A-Za-z0-9._-]", "_", name)
-    if valid == name and len(name) <= _LONGEST_ID:
+    if valid == name and len(name) <= LONGEST_ID:
         return name
+    # The digest keeps apart two names that differ only in the characters that are replaced or cut off.
     suffix = f"-{_digest(name.encode(errors='replace'))}"
-    return valid[: _LONGEST_ID - len(suffix)] + suffix
+    return valid[: LONGEST_ID - len(suffix)] + suffix
