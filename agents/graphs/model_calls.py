@@ -1,9 +1,15 @@
-"""The callbacks by which a run sees each call of a chat model: for the audit log, budgets, the rate and cut answers."""
+"""The callbacks by which a run sees each call of a chat model.
+
+Before the call, a budget or a rate limit may make it wait. After the call, its answer is checked for incomplete tool
+calls (``malformed_calls.py``), and its digests are queued for the audit log. Those travel with the run's next request
+to its saga, so a model call without a budget makes no round trip.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, cast
 from uuid import UUID
 
@@ -27,10 +33,20 @@ MODEL_NAME = "countermand_model"
 """The entry of a call's metadata with the name by which a turn has chosen the model."""
 
 _PARTS = ("tool_calls", "invalid_tool_calls", "tool_call_id")
+"""What the digest of a message covers, besides its type and its content."""
 
 
 @dataclass
 class _Call:
+    """A model call that is under way.
+
+    Attributes:
+        model: Its ``provider:model``, by which its price is found.
+        name: The name to show for that model.
+        prompt: The digest of its messages.
+        chunks: The chunks of its stream that have parts of tool calls.
+    """
+
     agent: str | None
     model: str
     name: str
@@ -54,7 +70,10 @@ def model_handlers(scope: CallScope, on_answer: OnAnswer) -> list[BaseCallbackHa
 
 
 class _ModelWatcher(BaseCallbackHandler):
-    run_inline = raise_error = True
+    """Audits each model call, corrects its answer, and stops the tool calls that were taken from a broken one."""
+
+    run_inline = True
+    raise_error = True
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, scope: CallScope, on_answer: OnAnswer) -> None:
@@ -73,12 +92,16 @@ class _ModelWatcher(BaseCallbackHandler):
         metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        transaction, metadata = self._transaction, metadata or {}
+        transaction = self._transaction
+        metadata = metadata or {}
         if transaction.options.budgets:
+            # Asking for the budget may start the saga. Only within a task can its principal be read.
             transaction.check_open()
             transaction.apply_options()
         model, name = model_in(metadata)
-        call = self._calls[run_id] = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
+        call = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
+        self._calls[run_id] = call
+        # On an event loop, ``_AsyncGate`` waits instead.
         if _is_gated(transaction) and not is_on_loop():
             SyncCaller(transaction.engine.submit, partial(_admit, transaction, call.agent)).wait()
 
@@ -97,27 +120,39 @@ class _ModelWatcher(BaseCallbackHandler):
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        call, answer = self._calls.pop(run_id, None), answer_in(response)
+        call = self._calls.pop(run_id, None)
+        answer = answer_in(response)
         if call is None or answer is None:
             return
-        reply, decisions = _digest_of([answer]), self._transaction.decisions
-        tools = self._transaction.graph_tools
+        # The audit log has the answer as the model gave it, before any correction.
+        reply = _digest_of([answer])
         # LangChain's clients of real providers name the provider, and all of these say why a stream has ended.
         is_providers_stream = call.streamed and "model_provider" in answer.response_metadata
         reason_expected = is_providers_stream or reports_finish_reason(call.model, streamed=call.streamed)
         refused = self._malformed.correct(answer, call.chunks, reason_expected=reason_expected)
+
+        decisions = self._transaction.decisions
         decision = ModelDecision(id=run_id.hex, agent=call.agent, model=call.name, prompt=call.prompt, reply=reply)
         decisions.add(decision, cast("JsonObject | None", answer.usage_metadata), call.model)
         for name, args in refused:
             # A name that a model made up may contain personal data.
-            decisions.add_refusal(name if tools.is_declared(name, in_subgraph=True) else "", args, "finish")
-        asks_for_effect = any(tools.has_effect(made["name"], in_subgraph=True) for made in answer.tool_calls)
-        if asks_for_effect and not self._transaction.remote.started:
-            # An interrupt before the call would start the saga. Only within a task can its principal be read.
-            with suppress(Exception):  # The call itself reports it.
-                self._transaction.apply_options()
-                decisions.announce_step = True
+            is_declared = self._transaction.graph_tools.is_declared(name, in_subgraph=True)
+            decisions.add_refusal(name if is_declared else "", args, "finish")
+
+        self._expect_step(answer)
         self._on_answer(run_id, answer)
+
+    def _expect_step(self, answer: AIMessage) -> None:
+        """If an answer asks for the run's first effect, let an interrupt before that call start the saga."""
+        transaction = self._transaction
+        tools = transaction.graph_tools
+        asks_for_effect = any(tools.has_effect(call["name"], in_subgraph=True) for call in answer.tool_calls)
+        if not asks_for_effect or transaction.remote.started:
+            return
+        # Only within a task can the saga's principal be read. If that fails, the tool's call reports the error.
+        with suppress(Exception):
+            transaction.apply_options()
+            transaction.decisions.announce_step = True
 
     @override
     def on_tool_start(
@@ -129,7 +164,9 @@ class _ModelWatcher(BaseCallbackHandler):
 class _AsyncGate(AsyncCallbackHandler):
     """Waits before a model call on an event loop, where that must hold neither the loop nor one of its threads."""
 
-    run_inline = raise_error = True
+    run_inline = True
+    raise_error = True
+    # LangChain would otherwise run each of these events of a sync graph on an event loop, for nothing.
     ignore_chain = ignore_llm = ignore_agent = ignore_retriever = ignore_retry = ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, transaction: Transaction) -> None:
@@ -154,40 +191,54 @@ def model_in(metadata: dict[str, Any]) -> tuple[str, str]:
 
 def answer_in(response: LLMResult) -> AIMessage | None:
     """The message that a chat model has returned."""
-    answer = next((getattr(choice, "message", None) for choices in response.generations for choice in choices), None)
+    choices = list(chain.from_iterable(response.generations))
+    answer = getattr(choices[0], "message", None) if choices else None
     return answer if isinstance(answer, AIMessage) else None
 
 
 def _is_gated(transaction: Transaction) -> bool:
+    """Whether a model call may have to wait."""
     return bool(transaction.options.budgets or transaction.engine.limits_models)
 
 
 async def _admit(transaction: Transaction, agent: str | None, caller: Caller) -> None:
     """Wait until the budgets and then the rate limit allow a model call. Runs on the engine's loop."""
-    budgets, remote, engine = transaction.options.budgets, transaction.remote, transaction.engine
-    # A repeated request has no saga of its own, and a run that is past its pivot is completed.
-    if budgets and not (transaction.first or transaction.is_finished or transaction.memo.finishes):
-        try:
-            request = ModelRequest(budgets=budgets, agent=agent)
-            await transaction.mark_threads(caller)
-            await engine.client()
-            async with remote.admitted():
-                if not transaction.is_finished:
-                    await remote.admit_model(request, transaction.decisions)
-        except Exception as error:
-            # A graph may handle the error, and call another model.
-            transaction.fail(error)
-            raise
-        transaction.check_open()
+    budgets = transaction.options.budgets
+    # A repeated request has no saga of its own, and a run that is past its pivot has to be completed.
+    is_exempt = transaction.first or transaction.is_finished or transaction.memo.finishes
+    if budgets and not is_exempt:
+        await _wait_for_budgets(transaction, ModelRequest(budgets=budgets, agent=agent), caller)
+
+    engine = transaction.engine
+    # The engine has its rate limit once it has connected.
     await engine.client()
     if engine.model_rate is not None:
-        await engine.model_rate.wait("swarms" if remote.start.agent and not remote.start.session else "chats")
+        start = transaction.remote.start
+        is_line_of_batch = start.agent and not start.session
+        await engine.model_rate.wait("swarms" if is_line_of_batch else "chats")
+
+
+async def _wait_for_budgets(transaction: Transaction, request: ModelRequest, caller: Caller) -> None:
+    """Ask the saga whether its budgets cover another model call. Raises if the saga ends instead."""
+    remote = transaction.remote
+    try:
+        await transaction.mark_threads(caller)
+        await transaction.engine.client()
+        async with remote.admitted():
+            if not transaction.is_finished:
+                await remote.admit_model(request, transaction.decisions)
+    except Exception as error:
+        # A graph may handle the error, and call another model.
+        transaction.fail(error)
+        raise
+    transaction.check_open()
 
 
 def _digest_of(messages: Sequence[BaseMessage]) -> str:
-    return fast_digest(
-        [
-            [message.type, message.content, *(getattr(message, part, None) for part in _PARTS)]  # pyright: ignore[reportUnknownMemberType]
-            for message in messages
-        ]
-    )
+    """The digest of a prompt or an answer. It leaves out the messages' own ids and their metadata."""
+
+    def content_of(message: BaseMessage) -> list[object]:
+        parts = [getattr(message, part, None) for part in _PARTS]
+        return [message.type, message.content, *parts]  # pyright: ignore[reportUnknownMemberType]
+
+    return fast_digest([content_of(message) for message in messages])
