@@ -1,4 +1,8 @@
-"""The command line. Each command is imported when it is called."""
+"""The entry point of the command line: it parses the arguments, runs a command, and turns errors into exit codes.
+
+Importing LangGraph and Temporal takes seconds, so each command is imported only when it is called. Any error ends as
+one line on standard error, such as ``error: unknown command 'sagas': did you mean saga?``, without a traceback.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,14 @@ import re
 import signal
 import sys
 import traceback
-from collections.abc import Callable, Coroutine, MutableMapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, MutableMapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from difflib import get_close_matches
 from errno import EPIPE
 from importlib.metadata import entry_points, version
 from inspect import BoundArguments, iscoroutinefunction
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from cyclopts import App, CycloptsError, Group, Parameter, UnknownCommandError, UnusedCliTokensError
 
@@ -48,163 +52,189 @@ Example: countermand chat --graph app:agent""",
     version=lambda: version("countermand"),
     default_parameter=Parameter(negative=(), show_default=lambda value: str(value) if value else None),
 )
-_GROUPS = {
-    name: group
-    for title, names in (
-        ("Run agents", "chat swarm web"),
-        ("Inspect and decide", "saga approvals audit"),
-        ("Develop and test", "check replay history agents"),
-        ("Run servers", "up down worker doctor upgrade cache admin"),
-    )
-    for group in [Group.create_ordered(title)]
-    for name in names.split()
-}
+
+_RUN_AGENTS = Group.create_ordered("Run agents")
+_INSPECT = Group.create_ordered("Inspect and decide")
+_DEVELOP = Group.create_ordered("Develop and test")
+_RUN_SERVERS = Group.create_ordered("Run servers")
+
 _EXTRAS = {"web": "web", "admin codec": "web", "cache": "mcp"}
 """The extra that a command needs, if any."""
 
-# The help texts are here so that the overview does not import the commands.
-for _place, _help in (
-    (
-        "chat.command:chat",
-        """Chat with your graph. Each message is one saga.
 
-        The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
+def _add_command(location: str, group: Group, help_text: str) -> None:
+    """Register the command at ``module:attribute`` in the package ``commands``, without importing its module.
 
-        Example: countermand chat --graph app:agent -m "Book a flight to Lisbon"
-        """,
-    ),
-    (
-        "web:web",
-        """Show chats, sagas, approvals and swarms on a web page.
+    The help text is given here and not as a docstring, so that ``countermand --help`` imports no command either.
+    """
+    name = location.partition(":")[2]
+    app.command(f"countermand.cli.commands.{location}", name=name, help=help_text, group=group)
 
-        Example: countermand web
-        """,
-    ),
-    (
-        "up:up",
-        """Run Temporal, Valkey and workers until Ctrl-C. Other commands find them automatically.
 
-        If they already run, show their addresses and keep them running until 'countermand down'.
+_add_command(
+    "chat.command:chat",
+    _RUN_AGENTS,
+    """Chat with your graph. Each message is one saga.
 
-        Example: countermand up --ui-port 8233
-        """,
-    ),
-    (
-        "up:down",
-        """Stop the embedded servers.
+    The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
 
-        Example: countermand down
-        """,
-    ),
-    (
-        "worker:worker",
-        """Run your graph, its undos and the janitor until SIGTERM or Ctrl-C.
+    Example: countermand chat --graph app:agent -m "Book a flight to Lisbon"
+    """,
+)
+_add_command(
+    "web:web",
+    _RUN_AGENTS,
+    """Show chats, sagas, approvals and swarms on a web page.
 
-        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:agent
-        """,
-    ),
-    (
-        "saga:saga",
-        """List, show and revoke sagas; resolve, recover and reconcile what they left behind.
+    Example: countermand web
+    """,
+)
+_add_command(
+    "up:up",
+    _RUN_SERVERS,
+    """Run Temporal, Valkey and workers until Ctrl-C. Other commands find them automatically.
 
-        Example: countermand saga show chat-1a2b3c4d/t2
-        """,
-    ),
-    (
-        "agents:agents",
-        """Show a graph's agents, their tools, limits and handoffs.
+    If they already run, show their addresses and keep them running until 'countermand down'.
 
-        Example: countermand agents show --graph app:agent
-        """,
-    ),
-    (
-        "approvals:approvals",
-        """List tool calls that wait for approval; grant or refuse them.
+    Example: countermand up --ui-port 8233
+    """,
+)
+_add_command(
+    "up:down",
+    _RUN_SERVERS,
+    """Stop the embedded servers.
 
-        Example: countermand approvals grant chat-1a2b3c4d/t2:3
-        """,
-    ),
-    (
-        "swarm.command:swarm",
-        """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
+    Example: countermand down
+    """,
+)
+_add_command(
+    "worker:worker",
+    _RUN_SERVERS,
+    """Run your graph, its undos and the janitor until SIGTERM or Ctrl-C.
 
-        The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
-        attention, 1 error.
+    Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:agent
+    """,
+)
+_add_command(
+    "saga:saga",
+    _INSPECT,
+    """List, show and revoke sagas; resolve, recover and reconcile what they left behind.
 
-        Example: countermand swarm run orders.jsonl --graph app:agent
-        """,
-    ),
-    (
-        "check:check",
-        """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
+    Example: countermand saga show chat-1a2b3c4d/t2
+    """,
+)
+_add_command(
+    "agents:agents",
+    _DEVELOP,
+    """Show a graph's agents, their tools, limits and handoffs.
 
-        The model is asked once, and then replayed. Exit codes: 0 no gap; 1 a gap, or an error; 2 usage.
+    Example: countermand agents show --graph app:agent
+    """,
+)
+_add_command(
+    "approvals:approvals",
+    _INSPECT,
+    """List tool calls that wait for approval; grant or refuse them.
 
-        Example: countermand check app:agent -m "Book a flight and a hotel" --state agency:bookings
-        """,
-    ),
-    (
-        "replay:replay",
-        """Record a graph's run as a bundle or a test, and run it again without a model.
+    Example: countermand approvals grant chat-1a2b3c4d/t2:3
+    """,
+)
+_add_command(
+    "swarm.command:swarm",
+    _RUN_AGENTS,
+    """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
 
-        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
-        """,
-    ),
-    (
-        "history:history",
-        """Export a saga's Temporal histories, and replay them to see that new code breaks no running saga.
+    The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
+    attention, 1 error.
 
-        Example: countermand history replay histories/*.json
-        """,
-    ),
-    (
-        "cluster:admin",
-        """Administer a cluster: set it up, declare a restore, create tokens, erase a user, or decrypt payloads.
+    Example: countermand swarm run orders.jsonl --graph app:agent
+    """,
+)
+_add_command(
+    "check:check",
+    _DEVELOP,
+    """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
 
-        Example: countermand admin setup
-        """,
-    ),
-    (
-        "cluster:doctor",
-        """Check the settings, the servers, the janitor, key files and the disk; say how to fix each problem.
+    The model is asked once, and then replayed. Exit codes: 0 no gap; 1 a gap, or an error; 2 usage.
 
-        Exit codes: 0 no errors; 1 errors.
+    Example: countermand check app:agent -m "Book a flight and a hotel" --state agency:bookings
+    """,
+)
+_add_command(
+    "replay:replay",
+    _DEVELOP,
+    """Record a graph's run as a bundle or a test, and run it again without a model.
 
-        Example: countermand doctor
-        """,
-    ),
-    (
-        "cluster:upgrade",
-        """Move to a new version of the workers: check it, activate it, and drain the old one.
+    Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
+    """,
+)
+_add_command(
+    "history:history",
+    _DEVELOP,
+    """Export a saga's Temporal histories, and replay them to see that new code breaks no running saga.
 
-        Example: countermand upgrade check
-        """,
-    ),
-    (
-        "audit:audit",
-        """Verify, show and export the audit log of all decisions, tool calls and undos.
+    Example: countermand history replay histories/*.json
+    """,
+)
+_add_command(
+    "cluster:admin",
+    _RUN_SERVERS,
+    """Administer a cluster: set it up, declare a restore, create tokens, erase a user, or decrypt payloads.
 
-        Exit codes: 0 done, no findings; 1 findings or an error; 2 usage.
+    Example: countermand admin setup
+    """,
+)
+_add_command(
+    "cluster:doctor",
+    _RUN_SERVERS,
+    """Check the settings, the servers, the janitor, key files and the disk; say how to fix each problem.
 
-        Example: countermand audit verify
-        """,
-    ),
-    (
-        "cache:cache",
-        """Serve sessions, facts and feeds to other agents over MCP.
+    Exit codes: 0 no errors; 1 errors.
 
-        Example: countermand cache serve
-        """,
-    ),
-):
-    _name = _place.partition(":")[2].replace("_", "-")
-    app.command(f"countermand.cli.commands.{_place}", name=_name, help=_help, group=_GROUPS[_name])
+    Example: countermand doctor
+    """,
+)
+_add_command(
+    "cluster:upgrade",
+    _RUN_SERVERS,
+    """Move to a new version of the workers: check it, activate it, and drain the old one.
+
+    Example: countermand upgrade check
+    """,
+)
+_add_command(
+    "audit:audit",
+    _INSPECT,
+    """Verify, show and export the audit log of all decisions, tool calls and undos.
+
+    Exit codes: 0 done, no findings; 1 findings or an error; 2 usage.
+
+    Example: countermand audit verify
+    """,
+)
+_add_command(
+    "cache:cache",
+    _RUN_SERVERS,
+    """Serve sessions, facts and feeds to other agents over MCP.
+
+    Example: countermand cache serve
+    """,
+)
+
+# Other packages add commands too: their entry point is a function that is given the app.
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
 
 SECRETS_FOLDER = "COUNTERMAND_SECRETS_FOLDER"
 
 _VARIABLE = re.compile(r"[A-Z][A-Z0-9_]*")
+
+
+class _Failure(NamedTuple):
+    """How a command has failed: its exit code, and the lines to print."""
+
+    code: int
+    messages: Sequence[str]
 
 
 def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambda: None) -> int:
@@ -230,16 +260,24 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
     except OutputBroken as error:
         return _output_failed(error)
     except Exception as error:  # noqa: BLE001 - a bug is reported in one line, too
-        return _fail(*_describe(error))
+        return _report(_describe(error))
     return code if isinstance(code, int) else 0
 
 
 def _parse(given: list[str]) -> tuple[Callable[..., object], BoundArguments]:
     """Import the command that the arguments name, and bind them."""
-    name = next((name for name in _EXTRAS if given[: len(name.split())] == name.split()), None)
-    with needs_extra(_EXTRAS[name], f"'countermand {name}'") if name else nullcontext():
+    with _explaining_missing_extra(given):
         command, bound, _ = app.parse_args(given, exit_on_error=False, print_error=False)
     return command, bound
+
+
+def _explaining_missing_extra(given: list[str]) -> AbstractContextManager[object]:
+    """Return a context in which a failed import says which extra to install, if the given command needs one."""
+    for command, extra in _EXTRAS.items():
+        words = command.split()
+        if given[: len(words)] == words:
+            return needs_extra(extra, f"'countermand {command}'")
+    return nullcontext()
 
 
 def _run(command: Callable[..., object], bound: BoundArguments) -> object:
@@ -249,19 +287,28 @@ def _run(command: Callable[..., object], bound: BoundArguments) -> object:
 
 
 def _output_failed(error: OutputBroken) -> int:
-    """The exit code if output can't be written."""
+    """Return the exit code for output that can't be written, and report the error unless it is a normal way to stop."""
     if interruption.exit_requested():
         return interruption.exit_code()
     if isinstance(error, TerminalClosed):
         return 128 + signal.SIGHUP
-    # A reader such as head that closes the pipe early is not an error.
-    return BROKEN_PIPE if error.errno == EPIPE else _fail(ERROR, f"standard output: {error.strerror}")
+    if error.errno == EPIPE:
+        # A reader such as head has closed the pipe early, which needs no message.
+        return BROKEN_PIPE
+    return _report(_Failure(ERROR, [f"standard output: {error.strerror}"]))
 
 
-def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
-    """The exit code and the messages for an exception."""
-    if isinstance(error, CycloptsError | CommandError):
-        return error.code if isinstance(error, CommandError) else USAGE, _describe_usage(error)
+def _describe(error: Exception) -> _Failure:
+    """Choose the exit code and the messages for an exception."""
+    if isinstance(error, CommandError):
+        return _Failure(error.code, [str(error)])
+    if isinstance(error, CycloptsError):
+        return _Failure(USAGE, [_describe_usage(error)])
+    return _describe_library_error(error)
+
+
+def _describe_library_error(error: Exception) -> _Failure:
+    """Describe an error from below the command line. An error of a kind that is not expected is reported as a bug."""
     # Imported here to keep --help and --version fast.
     from pydantic import ValidationError  # noqa: PLC0415
     from temporalio.service import RPCError  # noqa: PLC0415
@@ -271,44 +318,53 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
     error = unwrapped(error)
+    if isinstance(error, SettingsInvalid):
+        return _Failure(USAGE, error.problems)
     if isinstance(error, CountermandError | ExtraMissing):
-        return (USAGE, *error.problems) if isinstance(error, SettingsInvalid) else (ERROR, str(error))
+        return _Failure(ERROR, [str(error)])
     if isinstance(error, OSError) and error.strerror:
-        return ERROR, f"{error.filename or 'input or output'}: {error.strerror}"
+        return _Failure(ERROR, [f"{error.filename or 'input or output'}: {error.strerror}"])
     if isinstance(error, RPCError):
-        return ERROR, f"Temporal: {error.message}"
+        return _Failure(ERROR, [f"Temporal: {error.message}"])
     if isinstance(error, ValidationError):
-        return USAGE, _describe_invalid_value(error.errors()[0])
+        return _Failure(USAGE, [_describe_invalid_value(error.errors()[0])])
+
     if debugging():
         traceback.print_exception(error)
-    return ERROR, f"{type(error).__name__}: {as_one_line(error)} (this is a bug; set {DEBUG}=1 to see the traceback)"
+    advice = f"this is a bug; set {DEBUG}=1 to see the traceback"
+    return _Failure(ERROR, [f"{type(error).__name__}: {as_one_line(error)} ({advice})"])
 
 
-def _describe_usage(error: CycloptsError | CommandError) -> str:
+def _describe_usage(error: CycloptsError) -> str:
+    """Return the parser's own message, except for a surplus argument or an unknown top-level command."""
     if isinstance(error, UnusedCliTokensError) and error.unused_tokens:
         command = " ".join(("countermand", *(error.command_chain or ())))
         return f"unexpected argument {error.unused_tokens[0]!r}: see {command} --help"
-    if not isinstance(error, UnknownCommandError) or error.app is not app or not error.unused_tokens:
-        return str(error)
-    # Cyclopts' own message would import all commands, which takes seconds.
-    name = error.unused_tokens[0]
-    similar = get_close_matches(name, app, 1)
-    return f"unknown command {name!r}: {f'did you mean {similar[0]}?' if similar else 'see countermand --help'}"
+
+    if isinstance(error, UnknownCommandError) and error.app is app and error.unused_tokens:
+        # Cyclopts' own message would import all commands, which takes seconds.
+        name = error.unused_tokens[0]
+        similar = get_close_matches(name, app, 1)
+        advice = f"did you mean {similar[0]}?" if similar else "see countermand --help"
+        return f"unknown command {name!r}: {advice}"
+    return str(error)
 
 
-def _describe_invalid_value(first: ErrorDetails) -> str:
-    if first["type"] == "value_error":
-        # Our own message, which names the field and contains no secret.
-        return first["msg"].removeprefix("Value error, ")
-    return f"{'.'.join(map(str, first['loc']))}: {first['msg']}, not {first['input']!r}"
+def _describe_invalid_value(error: ErrorDetails) -> str:
+    if error["type"] == "value_error":
+        # This is a message from one of our validators, which names the field and contains no secret.
+        return error["msg"].removeprefix("Value error, ")
+    field = ".".join(map(str, error["loc"]))
+    return f"{field}: {error['msg']}, not {error['input']!r}"
 
 
-def _fail(code: int, *messages: str) -> int:
+def _report(failure: _Failure) -> int:
+    """Print a failure's messages to standard error, and return its exit code."""
     # If standard error can't be written either, the exit code must suffice.
     with suppress(OSError):
-        for message in messages:
+        for message in failure.messages:
             stderr().print(f"error: {one_line(message)}", style="red", soft_wrap=True)
-    return code
+    return failure.code
 
 
 def main() -> None:
@@ -319,7 +375,9 @@ def main() -> None:
     """
     prepare_streams()
     silence_libraries()
-    code = run(ready=_begin)
+    code = run(ready=_finish_startup)
+
+    # ``os._exit`` runs no exit hooks, so do their work here. Only a command that has loaded tracing can have traces.
     with suppress(KeyboardInterrupt):
         interruption.at_exit.close()
     if "countermand.telemetry.export" in sys.modules:
@@ -331,8 +389,9 @@ def main() -> None:
     os._exit(code)
 
 
-def _begin() -> None:
-    """End the start of the process, after all imports."""
+def _finish_startup() -> None:
+    """Turn on the garbage collector and the handling of signals, which ``__main__`` has set aside for the imports."""
+    # What the imports have created is never freed, so the collector need not scan it.
     gc.freeze()
     gc.enable()
     interruption.install_handlers()

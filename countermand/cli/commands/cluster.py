@@ -99,11 +99,8 @@ async def setup(*, json_output: Json = False) -> int:
         )
     async with use_servers(settings) as endpoints:
         ready = await _prepare(await connect(endpoints, settings=settings), endpoints.task_queue)
-    keyring = settings.state_folder / KEYRING_FILE
-    if os.environ.get(KEY_VARIABLE) and not keyring.exists():
-        # The page has no signing key, and needs its public half to read records. 'audit trust' adds later keys.
-        make_private_folder(settings.state_folder)
-        trust(keyring, load_signer(settings.state_folder), 0)
+    _trust_first_audit_key(settings)
+
     if json_output:
         print_json(ready.model_dump(mode="json"))
         return 0
@@ -117,23 +114,38 @@ async def setup(*, json_output: Json = False) -> int:
     return 0
 
 
+def _trust_first_audit_key(settings: Settings) -> None:
+    """Start the keyring with the configured signing key, if there is no keyring. ``audit trust`` adds later keys.
+
+    The web page is not given the signing key, but needs its public half to verify the records that it reads.
+    """
+    keyring = settings.state_folder / KEYRING_FILE
+    if os.environ.get(KEY_VARIABLE) and not keyring.exists():
+        make_private_folder(settings.state_folder)
+        trust(keyring, load_signer(settings.state_folder), 0)
+
+
 async def _prepare(client: Client, task_queue: str) -> SetupResult:
+    """Register the search attributes and schedule the janitor. A short retention only causes a warning."""
     try:
         kept = await retention(client)
         registered = await register_search_attributes(client)
         await schedule_janitor(client, SagaOptions(), task_queue=task_queue)
     except RPCError as error:
         raise CommandError(f"Temporal rejected the setup ({error.status.name.lower()}): {error.message}") from error
-    short = (
-        f"histories are kept for {kept.days} days, after which a lost saga can't be recovered: "
-        f"set the retention to at least {RETENTION_AT_LEAST.days} days"
-    )
+
+    warnings: list[str] = []
+    if kept < RETENTION_AT_LEAST:
+        warnings.append(
+            f"histories are kept for {kept.days} days, after which a lost saga can't be recovered: "
+            f"set the retention to at least {RETENTION_AT_LEAST.days} days"
+        )
     return SetupResult(
         namespace=client.namespace,
-        retention_days=kept.total_seconds() / 86_400,
+        retention_days=kept / timedelta(days=1),
         registered=registered,
         sweep_every_s=SWEEP_EVERY.total_seconds(),
-        warnings=(short,) if kept < RETENTION_AT_LEAST else (),
+        warnings=tuple(warnings),
     )
 
 
@@ -150,7 +162,7 @@ async def check(*, json_output: Json = False) -> int:
     Example: countermand upgrade check
     """
     async with temporal_client() as client:
-        stranded = await stranded_steps(client, _applications(Settings()))
+        stranded = await stranded_steps(client, _queues_to_check(Settings()))
     if json_output:
         print_json([step.model_dump(mode="json") for step in stranded])
     else:
@@ -248,6 +260,7 @@ class _Workers:
 
     @classmethod
     def of(cls, application: str | None) -> "_Workers":
+        """Return the workers of the named application or of the default graph, or else those of the settings."""
         if name := application or default_graph():
             sagas = choose_application(name).sagas
             return cls(sagas.settings, sagas.task_queue, sagas.tools)
@@ -263,8 +276,12 @@ class _Workers:
         raise CommandError("no build is named: add its id, or set COUNTERMAND_BUILD_ID", USAGE)
 
     async def refuse_if_stranded(self, client: Client) -> None:
-        own = [self.task_queue, queue_of_swarms(self.task_queue)]
-        stranded = await stranded_steps(client, _applications(self.settings) if self.tools is None else own)
+        """Raise ``CommandError`` if the code on this machine could not undo a step of these workers' sagas."""
+        if self.tools is None:
+            queues = _queues_to_check(self.settings)
+        else:
+            queues = [self.task_queue, queue_of_swarms(self.task_queue)]
+        stranded = await stranded_steps(client, queues)
         if stranded:
             raise CommandError(
                 f"this build can't undo {len(stranded)} steps, such as {stranded[0].line}: see 'countermand "
@@ -273,8 +290,11 @@ class _Workers:
             )
 
 
-def _applications(settings: Settings) -> list[str]:
-    """The task queues of the tools' applications; none if there is also a toolset, which any worker may serve."""
+def _queues_to_check(settings: Settings) -> list[str]:
+    """Return the task queues whose sagas this build must be able to undo. An empty list means all queues.
+
+    An application's sagas run only on its own queues. But if the settings also name a toolset, any worker may serve it.
+    """
     queues = own_queues(settings)
     return [] if settings.task_queue in queues else queues
 
@@ -291,18 +311,25 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
 
     Example: countermand admin restore --by grace
     """
-    settings, actor = Settings(), f"operator:{checked_id('--by', by or getpass.getuser())}"
+    settings = Settings()
+    operator = checked_id("--by", by or getpass.getuser())
     tools = configured_tools(settings)
-    async with temporal_alone(settings) if settings.embedded else use_servers(settings) as endpoints:
+
+    # No worker may run yet: it would continue the restored sagas, and repeat what they have done since the backup.
+    servers = temporal_alone(settings) if settings.embedded else use_servers(settings)
+    async with servers as endpoints:
         client = await connect(endpoints, settings=settings, tools=tools)
         if not settings.embedded:
             await check_no_workers(client, endpoints.task_queue)
         with closing(open_audit_log(settings)) as log:
-            # First: the log takes nothing else while it has a gap that no entry explains.
-            await asyncio.to_thread(log.append, RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC), actor=actor)])
+            # This entry must be first: the log accepts no other while it has a gap that no entry explains.
+            entry = RestoreEntry(seq=1, time=datetime.now(UTC), actor=f"operator:{operator}")
+            await asyncio.to_thread(log.append, RESTORES, [entry])
             print_progress("Looking for sagas that Temporal has and the log lacks")
             appended = await append_lost(client, log)
         held = await hold_everything(client)
+
+    # ``saga reconcile`` can't find the effects of these tools, so the operator must look for them.
     changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
     unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
     if json_output:
@@ -321,7 +348,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     return 0
 
 
-# ``countermand admin rekey``: let go of an old payload key.
+# ``countermand admin rekey``: retire an old payload key.
 
 
 @admin.command
@@ -337,6 +364,7 @@ async def rekey(*, json_output: Json = False) -> int:
     """
     settings = Settings()
     async with temporal_client(settings) as client:
+        # The schedule has an encrypted argument too, which this writes again with the current key.
         await schedule_janitor(client, SagaOptions(), task_queue=settings.task_queue)
         done = await key_rotation.rekey(client, settings, print_progress)
     if json_output:
@@ -374,19 +402,25 @@ async def doctor(*, json_output: Json = False) -> int:
 
 
 async def _findings() -> tuple[Finding, ...]:
+    """Load the settings, the keys and the user's code, and then check the installation."""
     try:
         settings = Settings()
         load_cipher(settings.state_folder)
         tools = configured_tools(settings)
-        sagas, graph, name = choose_application(settings.graph) if settings.graph else (None, None, "")
+        loaded = choose_application(settings.graph) if settings.graph else None
     except (SettingsInvalid, EncryptionError, ToolDeclarationError, CommandError) as error:
-        # Without them, nothing else can be checked.
+        # Without these, nothing else can be checked.
         problems = error.problems if isinstance(error, SettingsInvalid) else (str(error),)
         return tuple(from_message("settings", problem) for problem in problems)
-    # On embedded servers, each command serves the graph itself.
-    served = sagas.describe(graph, name=name) if sagas and graph and not settings.embedded else None
+
+    served_graph = None
+    # On embedded servers, no worker is expected to serve the graph: each command serves it itself.
+    if loaded and loaded.graph and not settings.embedded:
+        served_graph = loaded.sagas.describe(loaded.graph, name=loaded.name)
+    application_queue = loaded.sagas.task_queue if loaded else None
+
     async with use_servers(settings, notify=print_progress) as endpoints:
-        release = Release(tools, own_queues(settings), served, sagas.task_queue if sagas else None)
+        release = Release(tools, own_queues(settings), served_graph, application_queue)
         return diagnose(await collect(settings, endpoints, release))
 
 
@@ -436,6 +470,11 @@ async def forget(
 
 
 def _account_to_forget(user: str, issuer: str, settings: Settings) -> str:
+    """Return the account under which a user's data is stored.
+
+    The account of a user who signs in through an identity provider is derived from the provider and the name. A name
+    that can't be an account itself, such as an email address, must be from a provider: by default, the configured one.
+    """
     if issuer and not issuer.startswith(("http://", "https://")):
         raise CommandError(f"--issuer {issuer}: give the provider's URL, as in COUNTERMAND_OIDC_ISSUER", USAGE)
     if issuer:
@@ -463,7 +502,8 @@ def token(
 
     Example: countermand admin token ada --role approver >> users.yaml
     """
-    user, secret = User(name=name, tenant=tenant, role=role), secrets.token_urlsafe(32)
+    user = User(name=name, tenant=tenant, role=role)
+    secret = secrets.token_urlsafe(32)
     line = f'"{user.name}": {{role: {user.role}, tenant: "{user.tenant}", sha256: "{token_hash(secret)}"}}'
     if json_output:
         print_json({"token": secret, "line": line})

@@ -60,7 +60,8 @@ from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflo
 from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
 from countermand.settings import Settings
 
-# The commands that find what sagas have left behind: ``recover`` and ``reconcile``.
+_WATCH_INTERVAL = 10
+"""Seconds between two sweeps of ``recover --watch``."""
 
 
 # ``countermand saga recover``: run the janitor's sweep now, or show its status.
@@ -83,31 +84,44 @@ async def recover(
         if status:
             return await _show_status(client, as_json=json_output)
         while True:
-            done = await sweep(client, SweepInput(saga_id=saga, options=SagaOptions()))
-            reports = [
-                await client.get_workflow_handle_for(UndoSaga.run, RECOVER + saga_id).result()
-                for saga_id in done.recovered
-            ]
-            if json_output:
-                swept: JsonObject = done.model_dump(mode="json")
-                print_json({**swept, "sagas": [report.model_dump(mode="json") for report in reports]})
-            else:
-                stdout().print(f"{done.examined} sagas ended without an outcome, {len(reports)} of them recovered.")
-                for report in reports:
-                    stdout().print(f"  {report.id}: {report.state}")
-                for problem in (*done.problems, *done.stuck):
-                    stderr().print(f"  {problem}", style="red")
+            code = await _sweep_once(client, saga, as_json=json_output)
             if not watch:
-                return ERROR if done.problems or done.stuck else 0
-            await asyncio.sleep(10)
+                return code
+            await asyncio.sleep(_WATCH_INTERVAL)
+
+
+async def _sweep_once(client: Client, saga_id: str | None, *, as_json: bool) -> int:
+    """Run the janitor's sweep, wait for the recoveries that it starts, and show how they ended."""
+    done = await sweep(client, SweepInput(saga_id=saga_id, options=SagaOptions()))
+    recoveries = [client.get_workflow_handle_for(UndoSaga.run, RECOVER + lost) for lost in done.recovered]
+    reports = [await recovery.result() for recovery in recoveries]
+
+    if as_json:
+        swept: JsonObject = done.model_dump(mode="json")
+        print_json({**swept, "sagas": [report.model_dump(mode="json") for report in reports]})
+    else:
+        stdout().print(f"{done.examined} sagas ended without an outcome, {len(reports)} of them recovered.")
+        for report in reports:
+            stdout().print(f"  {report.id}: {report.state}")
+        for problem in (*done.problems, *done.stuck):
+            stderr().print(f"  {problem}", style="red")
+    return ERROR if done.problems or done.stuck else 0
 
 
 async def _show_status(client: Client, *, as_json: bool) -> int:
+    """Show the janitor's health, the stuck workflows and the unfinished rollbacks, and return the exit code."""
     janitor = await janitor_health(client)
-    # Without a janitor, the namespace was never set up, and lacks the search attribute of this query.
+    # Without a janitor, the namespace was never set up, and lacks the search attributes of these two queries.
     stuck = await stuck_workflows(client) if janitor.last_sweep else []
     backlog = await read_backlog(client) if janitor.last_sweep else Backlog()
-    code = NEEDS_ATTENTION if stuck or backlog.needs_attention else ERROR if janitor.problem else 0
+
+    if stuck or backlog.needs_attention:
+        code = NEEDS_ATTENTION
+    elif janitor.problem:
+        code = ERROR
+    else:
+        code = 0
+
     if as_json:
         health: JsonObject = janitor.model_dump(mode="json")
         print_json(
@@ -118,12 +132,16 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
             }
         )
         return code
+
     for workflow in stuck:
         stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red")
     if janitor.problem or janitor.last_sweep is None:
         raise CommandError(janitor.problem, code)
-    last = janitor.last_sweep.isoformat(timespec="seconds")
-    stdout().print(f"The janitor last swept at {last}." + (f" Stuck workflows: {len(stuck)}." if stuck else ""))
+
+    line = f"The janitor last swept at {janitor.last_sweep.isoformat(timespec='seconds')}."
+    if stuck:
+        line += f" Stuck workflows: {len(stuck)}."
+    stdout().print(line)
     if backlog != Backlog():
         stdout().print(
             f"Sagas that need attention: {backlog.needs_attention}; still rolling back: {backlog.rolling_back}; "
@@ -151,10 +169,11 @@ async def reconcile(
     """
     settings = Settings()
     async with temporal_client() as client:
-        sagas = choose_application(settings.graph)[0] if settings.graph else None
+        sagas = choose_application(settings.graph).sagas if settings.graph else None
         # The workers of a graph have its undos only on its own queue.
-        queue = (sagas or settings).task_queue
-        reconciliation = await compare(client, own_queues(settings), sagas.activities.known.all() if sagas else ())
+        queue = sagas.task_queue if sagas else settings.task_queue
+        tools_of_graph = sagas.activities.known.all() if sagas else ()
+        reconciliation = await compare(client, own_queues(settings), tools_of_graph)
         repairs = None
         if with_repair:
             repairs = await repair(client, reconciliation, task_queue=queue, options=options_of(settings))
@@ -162,11 +181,11 @@ async def reconcile(
         whole: JsonObject = reconciliation.model_dump(mode="json")
         print_json({**whole, "repairs": repairs.model_dump(mode="json") if repairs else None})
     else:
-        _show(reconciliation, repairs)
+        _show_reconciliation(reconciliation, repairs)
     return NEEDS_ATTENTION if reconciliation.findings else COMMITTED
 
 
-def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
+def _show_reconciliation(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
     console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
@@ -177,6 +196,7 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
             amount = "" if finding.amount is None else in_major_units(finding.amount, finding.currency or "")
             table.add_row(finding.kind, finding.tool, finding.key, finding.id or "", amount, finding.detail)
         console.print(table)
+
     if repairs is None:
         if reconciliation.findings:
             console.print("Nothing was changed; run again with --repair to start the repairs.")
@@ -190,6 +210,7 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
 
 
 def _show_omissions(reconciliation: Reconciliation) -> None:
+    """Say what was not compared, so that "0 differences" is not taken for more than it is."""
     console = stdout()
     if reconciliation.unlisted:
         console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare Monitoring(list_effects=...).")
@@ -245,17 +266,24 @@ async def list_(
 
 
 async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *, as_json: bool) -> int:
+    """List the sagas that match filters. This searches the records, whereas the plain list asks only Temporal."""
     given = filters.given
+    tenant = given.pop("tenant", ANONYMOUS.tenant)
     try:
-        scope = Principal.model_validate({"tenant": given.pop("tenant", ANONYMOUS.tenant)})
+        scope = Principal.model_validate({"tenant": tenant})
         search = Search.model_validate({**given, "state": state})
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error
+
     lines: list[SagaLine] = []
     async with temporal_client() as client:
-        while len(lines) < limit and (page := await search_sagas(client, scope, search)):
+        while len(lines) < limit:
+            page = await search_sagas(client, scope, search)
+            if not page:
+                break
             lines += page[: limit - len(lines)]
             search = search.model_copy(update={"after": page[-1].started, "after_id": page[-1].id})
+
     if as_json:
         print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
         return COMMITTED
@@ -275,30 +303,44 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
     """
     async with temporal_client() as client:
         detail = await read_saga(client, saga_id)
-        used, tools = await usage_in(client, saga_id), tools_of(client)
+        usage_by_model = await usage_in(client, saga_id)
+        tools = tools_of(client)
+
     if json_output:
-        usage: JsonObject = {model: item.model_dump(mode="json") for model, item in used.items()}
+        usage: JsonObject = {model: used.model_dump(mode="json") for model, used in usage_by_model.items()}
         print_json({**detail.model_dump(mode="json"), "usage": usage})
     else:
-        console = stdout()
-        console.print(f"{detail.id}: {detail.state or 'unknown'}{', running' if detail.running else ''}")
-        if detail.cause:
-            console.print(f"cause: {detail.cause.kind}, {one_line(detail.cause.explanation)}")
-        began = min((step.started for step in detail.steps if step.started), default=None)
-        table = Table("step", "tool", "agent", "outcome", "undo", "order", "at", "seconds", "money")
-        for step in detail.steps:
-            table.add_row(*_row(step, began, tools))
-        console.print(table)
-        _show_notes(detail)
-        for wait in detail.lock_waits:
-            console.print(one_line(str(wait)), style="yellow")
-        for pending in detail.pending:
-            console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
-        for residual in detail.residuals:
-            _show_residual(detail, residual)
-        for model, item in used.items():
-            console.print(f"{model}: {item}")
-    return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
+        _show_saga(detail, tools)
+        for model, used in usage_by_model.items():
+            stdout().print(f"{model}: {used}")
+
+    if detail.running or not detail.state:
+        # There is no final state to report.
+        return 0
+    return exit_code_of(detail.state)
+
+
+def _show_saga(detail: SagaDetail, tools: Toolset) -> None:
+    """Print a saga's state and a table of its steps, followed by whatever it waits for or has left undone."""
+    console = stdout()
+    running = ", running" if detail.running else ""
+    console.print(f"{detail.id}: {detail.state or 'unknown'}{running}")
+    if detail.cause:
+        console.print(f"cause: {detail.cause.kind}, {one_line(detail.cause.explanation)}")
+
+    began = min((step.started for step in detail.steps if step.started), default=None)
+    table = Table("step", "tool", "agent", "outcome", "undo", "order", "at", "seconds", "money")
+    for step in detail.steps:
+        table.add_row(*_row(step, began, tools))
+    console.print(table)
+
+    _show_notes(detail)
+    for wait in detail.lock_waits:
+        console.print(one_line(str(wait)), style="yellow")
+    for pending in detail.pending:
+        console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
+    for residual in detail.residuals:
+        _show_residual(detail, residual)
 
 
 def _show_notes(detail: SagaDetail) -> None:
@@ -316,48 +358,67 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
     """Show what an operator needs to find an effect at its provider, and the command that decides it."""
     console = stdout()
     console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
-    lines = [str(difference) for difference in (residual.conflict.differences if residual.conflict else ())]
+
+    lines: list[str] = []
+    if residual.conflict:
+        lines += [str(difference) for difference in residual.conflict.differences]
     for step in detail.steps:
         if step.call.step_key == residual.key:
+            result = "none" if step.result is None else in_words(shown_fields(step.result))
             lines.append(f"arguments: {in_words(shown_fields(step.args))}")
-            lines.append(f"result: {'none' if step.result is None else in_words(shown_fields(step.result))}")
+            lines.append(f"result: {result}")
             lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
-    if detail.state is SagaState.NEEDS_ATTENTION and (choices := _choices_for(residual)):
+    choices = _choices_for(residual)
+    if detail.state is SagaState.NEEDS_ATTENTION and choices:
         lines.append(f"next: countermand saga resolve {detail.id} {residual.step_no} {choices}")
+
     for line in lines:
         console.print(f"  {one_line(line)}", soft_wrap=True)
 
 
 def _choices_for(residual: Residual) -> str:
+    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide."""
+    if residual.conflict is not None:
+        if residual.status is ResidualStatus.IN_EFFECT:
+            return ""
+        # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
+        return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
+
     by_hand = "--done-by-hand --reason TEXT"
-    if residual.conflict is None:
-        return {
-            ResidualStatus.FAILED: f"--retry, or {by_hand}",
-            ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
-            ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
-        }.get(residual.status, "")
-    if residual.status is ResidualStatus.IN_EFFECT:
-        return ""
-    return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
+    choices_by_status = {
+        ResidualStatus.FAILED: f"--retry, or {by_hand}",
+        ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
+        ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
+    }
+    return choices_by_status.get(residual.status, "")
 
 
 def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:
+    """Return a step's cells in the table of ``saga show``. ``began`` is the start of the saga's first step."""
     seconds = f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else ""
-    at = f"+{(step.started - began).total_seconds():.2f}" if step.started and began else ""
-    not_found = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
-    outcome = "pending" if step.pending and not step.pending.undo else step.outcome
+    offset = f"+{(step.started - began).total_seconds():.2f}" if step.started and began else ""
     return [
         str(step.no),
         step.tool,
         step.call.agent or "",
-        # A step that needed an undo could still land after its probe.
-        Outcome.REFUSED if not_found and step.compensation is Compensation.NONE else outcome,
+        _shown_outcome(step),
         f"{step.compensation}, verified" if step.verified else step.compensation,
         str(step.undo_no or ""),
-        at,
+        offset,
         seconds,
         str(amount_of(step, tools) or ""),
     ]
+
+
+def _shown_outcome(step: RecordedStep) -> str:
+    """Return a step's outcome, refined by what its probe has found and by whether its result is still pending."""
+    probe_found_nothing = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
+    # A step that needed an undo could still land after its probe, so its outcome remains unknown.
+    if probe_found_nothing and step.compensation is Compensation.NONE:
+        return Outcome.REFUSED
+    if step.pending and not step.pending.undo:
+        return "pending"
+    return step.outcome
 
 
 @saga.command
@@ -399,6 +460,7 @@ async def resolve(
     decision = Decision(
         step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason, despite_probe=despite_probe
     )
+
     serve_local_undos()
     async with temporal_client() as client:
         tools = await tools_for(client, saga_id)

@@ -1,4 +1,14 @@
-"""How a command names the user's graph or application, and the model that answers."""
+"""Loads the graph or the application that a command is about, and checks the model that is to answer.
+
+The first of these that is given decides:
+
+1. an option: ``--graph app:agent``, or ``--team team.yaml``;
+2. the setting ``COUNTERMAND_GRAPH``;
+3. ``langgraph.json`` in the current folder, unless ``COUNTERMAND_TOOLS`` is set;
+4. the graph of a loaded pack, such as the demo's.
+
+Every worker serves a pack's graph. The user's own graph or team is usually served by the command's own process.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,6 +32,7 @@ from countermand.settings import Settings
 
 if TYPE_CHECKING:
     from countermand.agents.serving.state import ChatGraph
+    from countermand.agents.team.team import Team
     from countermand.application.client import Countermand
 
 ApplicationChoice = Annotated[
@@ -50,10 +61,14 @@ class Loaded(NamedTuple):
 
 @dataclass(frozen=True)
 class Responder:
-    """The graph that answers messages and lines, and where.
+    """The graph that answers a chat's messages or a batch's lines.
 
     Attributes:
-        start: Serves the graph until the process exits, unless workers do. It may start servers: check options first.
+        settings: The settings of its application.
+        tools: The tools of its application.
+        graph: Its name and task queue, by which workflows reach it.
+        start: Serves the graph in this process until that exits; does nothing if workers serve the graph. This may
+            start servers, so call it after all options have been checked.
     """
 
     settings: Settings
@@ -67,7 +82,10 @@ class Responder:
         return self.graph.task_queue or self.settings.task_queue
 
     def choose_model(self, given: str | None) -> str:
-        """The model of ``--model``, checked. Only a graph that is not the user's own gets that of the settings.
+        """Return the checked name of the model that is to answer, or "" if the graph uses its own.
+
+        ``given`` is the option ``--model``. Without it, the model of the settings applies, but only to a graph on the
+        settings' task queue: a pack's graph or a team, and not the user's own graph.
 
         Raises:
             CommandError: The graph takes no model, or the model is unknown or unavailable.
@@ -76,9 +94,13 @@ class Responder:
             if not self.graph.takes_model:
                 raise CommandError(f"--model: the graph {self.graph.name} has its own models: omit --model", USAGE)
             return self._check_model(given, "--model")
-        if not self.graph.takes_model or self.task_queue != self.settings.task_queue:
+
+        is_users_graph = self.task_queue != self.settings.task_queue
+        if not self.graph.takes_model or is_users_graph:
             return ""
-        if "model" not in self.settings.model_fields_set and self.settings.model not in self.tools.models:
+
+        is_default = "model" not in self.settings.model_fields_set
+        if is_default and self.settings.model not in self.tools.models:
             raise CommandError(
                 f"no model is set, and the loaded packs do not have the default one, {self.settings.model!r}: use "
                 "--model or COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
@@ -94,12 +116,13 @@ class Responder:
         """
         checked: dict[str | None, str] = {}
         for line in lines:
-            if line.model and line.model not in checked:
-                source = f"line {line.number}"
-                if not self.graph.takes_model:
-                    problem = f"the graph {self.graph.name} has its own models: remove the field 'model'"
-                    raise CommandError(f"{source}: {problem}", USAGE)
-                checked[line.model] = self._check_model(line.model, source)
+            if not line.model or line.model in checked:
+                continue
+            source = f"line {line.number}"
+            if not self.graph.takes_model:
+                problem = f"the graph {self.graph.name} has its own models: remove the field 'model'"
+                raise CommandError(f"{source}: {problem}", USAGE)
+            checked[line.model] = self._check_model(line.model, source)
         return tuple(line.model_copy(update={"model": checked.get(line.model)}) for line in lines)
 
     def _check_model(self, name: str, source: str) -> str:
@@ -120,11 +143,16 @@ def choose_responder(
         private: Serve it on servers of its own, so that it continues none of the application's work.
     """
     sagas, loaded, name = choose_graph(graph, team)
-    if not (graph or team or default_graph()):
+
+    is_graph_of_pack = not (graph or team or default_graph())
+    if is_graph_of_pack:
         described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
         return Responder(sagas.settings, sagas.tools, described)
-    if leave_to_workers and not (team or sagas.settings.embedded):
+
+    workers_have_graph = not team and not sagas.settings.embedded
+    if leave_to_workers and workers_have_graph:
         return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
+
     if private and not team:
         from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
 
@@ -160,7 +188,11 @@ def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, Cha
 def default_graph() -> str | None:
     """The graph of the settings, or of the project in the current folder."""
     settings = Settings()
-    return settings.graph or (_PROJECT if Path(_PROJECT).is_file() and not settings.tools else None)
+    if settings.graph:
+        return settings.graph
+    if Path(_PROJECT).is_file() and not settings.tools:
+        return _PROJECT
+    return None
 
 
 def choose_application(name: str) -> Loaded:
@@ -207,15 +239,22 @@ def load_team(file: str) -> Loaded:
     sagas.role = Role(queues=None)
     try:
         team = Team.load(file)
-        agents = [*team.agents]
-        for place, agent in enumerate(agents):
-            if isinstance(agent.model, str):
-                model = check_model(agent.model, sagas.tools, sagas.settings, source=f"--team: agent {agent.name}")
-                agents[place] = agent.model_copy(update={"model": model})
-        graph = team.model_copy(update={"agents": tuple(agents)}).build(sagas)
+        graph = _with_checked_models(team, sagas).build(sagas)
     except CountermandError as error:
         raise CommandError(f"--team: {error}", USAGE) from error
-    return Loaded(sagas, graph, f"team-{digest(team.model_dump(mode='json'))[-12:]}")
+
+    version = digest(team.model_dump(mode="json"))[-12:]
+    return Loaded(sagas, graph, f"team-{version}")
+
+
+def _with_checked_models(team: "Team", sagas: "Countermand") -> "Team":
+    """Check each model that a team names, and return the team with the names that ``check_model`` returns."""
+    agents = list(team.agents)
+    for index, agent in enumerate(agents):
+        if isinstance(agent.model, str):
+            model = check_model(agent.model, sagas.tools, sagas.settings, source=f"--team: agent {agent.name}")
+            agents[index] = agent.model_copy(update={"model": model})
+    return team.model_copy(update={"agents": tuple(agents)})
 
 
 def serve_local_undos() -> None:
@@ -224,11 +263,15 @@ def serve_local_undos() -> None:
     On a cluster, its workers run them: an operator's copy of the project may be configured for other providers.
     """
     settings = Settings()
-    if not (settings.embedded and (settings.graph or Path(_PROJECT).is_file())):
+    if not settings.embedded:
         return
-    # The saga may belong to something else; if not, the command says which worker it waits for.
+    if not settings.graph and not Path(_PROJECT).is_file():
+        return
+
+    # A project that can't be loaded is no error, since the saga may belong to another application. If the saga does
+    # need this project, the command will say which worker it waits for.
     with suppress(CountermandError, CommandError):
-        sagas, _, _ = choose_application(settings.graph or _PROJECT)
+        sagas = choose_application(settings.graph or _PROJECT).sagas
         if sagas.settings.embedded:
             at_exit.enter_context(sagas)
 
@@ -251,6 +294,8 @@ def check_model(name: str, tools: Pack, settings: Settings, *, source: str) -> s
             check_provider(name, tools.models)
     except ModelUnavailable as error:
         raise CommandError(f"{source}: {error}", USAGE) from error
+
     absolute = with_absolute_paths(name)
+    # A name such as script:PATH makes a worker read a file, which it does only if a user of its machine has allowed it.
     grant_model(absolute, settings.state_folder)
     return absolute

@@ -110,8 +110,8 @@ def listen(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
         OverflowError: There is no such port.
     """
     family, kind, protocol, _, address = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0]
-    # With the protocol: asyncio disables Nagle's algorithm only on sockets created with IPPROTO_TCP, and with Nagle
-    # every response takes 40 ms longer.
+    # The protocol matters: asyncio disables Nagle's algorithm only on sockets created with IPPROTO_TCP, and with
+    # Nagle every response takes 40 ms longer.
     listener = socket.socket(family, kind, protocol)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -132,7 +132,10 @@ def url_of(listener: socket.socket, host: str = "") -> str:
     """
     address, port = listener.getsockname()[:2]
     name = host or address
-    return f"http://{f'[{name}]' if ':' in name else name}:{port}"
+    is_ipv6 = ":" in name
+    if is_ipv6:
+        name = f"[{name}]"
+    return f"http://{name}:{port}"
 
 
 # The users of the commands that serve HTTP.
@@ -140,7 +143,10 @@ def url_of(listener: socket.socket, host: str = "") -> str:
 
 def load_access_control(settings: Settings, file: Path | None, tokens: Mapping[str, User]) -> AccessControl:
     """Admit the users of the settings' identity provider, of a file, and of these tokens."""
-    users = {token_hash(secret): user for secret, user in tokens.items() if secret} | (load_users(file) if file else {})
-    secret = os.environ.get("COUNTERMAND_OIDC_CLIENT_SECRET", "")
-    provider = IdentityProvider(settings, secret) if settings.oidc_issuer else None
+    users = {token_hash(token): user for token, user in tokens.items() if token}
+    if file:
+        users.update(load_users(file))
+
+    client_secret = os.environ.get("COUNTERMAND_OIDC_CLIENT_SECRET", "")
+    provider = IdentityProvider(settings, client_secret) if settings.oidc_issuer else None
     return AccessControl(users, Quotas(settings.requests_per_minute), provider)

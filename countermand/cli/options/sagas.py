@@ -47,19 +47,28 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
 def configured_tools(settings: Settings) -> Pack:
     """The tools of all packs, and those of the settings' graph."""
     tools = load_tools(settings.tools)
-    return Pack(tools, choose_application(settings.graph)[0].tools) if settings.graph else tools
+    if not settings.graph:
+        return tools
+    return Pack(tools, choose_application(settings.graph).sagas.tools)
 
 
 def own_queues(settings: Settings) -> list[str]:
     """The task queues on which the sagas of the settings' graph and tools run."""
-    named = [imported("COUNTERMAND_TOOLS", name.strip()) for name in settings.tools.split(",") if name.strip()]
-    named += [choose_application(settings.graph)[0]] if settings.graph else []
-    queues = [getattr(one, "task_queue", settings.task_queue) for one in named] or [settings.task_queue]
+    queues: list[str] = []
+    for name in settings.tools.split(","):
+        if name.strip():
+            # The name is that of an application, which has a task queue, or of a toolset, which has none.
+            source = imported("COUNTERMAND_TOOLS", name.strip())
+            queues.append(getattr(source, "task_queue", settings.task_queue))
+    if settings.graph:
+        queues.append(choose_application(settings.graph).sagas.task_queue)
+    if not queues:
+        queues.append(settings.task_queue)
     return [*queues, *map(queue_of_swarms, queues)]
 
 
 def checked_id(option: str, value: str) -> str:
-    """The value of an option that becomes part of ids. Raises ``CommandError`` if it can't."""
+    """Return the value of an option that becomes part of ids. Raises ``CommandError`` if ids may not contain it."""
     if not re.fullmatch(ID_PATTERN, value):
         raise CommandError(f"{option} {value!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
     return value
@@ -74,7 +83,7 @@ def check_output_folder(path: Path, option: str = "--output") -> None:
 
 
 def local_user() -> str:
-    """The account name of the user at the prompt."""
+    """The login name of the user at the prompt, or "user" if that name can't be part of an id."""
     name = getpass.getuser()
     return name if re.fullmatch(ID_PATTERN, name) else "user"
 

@@ -1,4 +1,8 @@
-"""Exit codes, errors and output that all commands share."""
+"""Exit codes, errors and output that all commands share.
+
+Much of what a command prints comes from models and providers. An escape sequence in such text could clear the screen,
+or overwrite the amount in a request for approval. So the consoles here print control characters as visible escapes.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from pydantic import JsonValue
     from rich.console import ConsoleOptions, HighlighterType, JustifyMethod, OverflowMethod, RenderableType
     from rich.style import Style
+    from rich.table import Table
     from rich.text import Text
 
     from countermand.agents.turn.ending import Ending
@@ -56,7 +61,9 @@ _CODES = {
     "needs_attention": NEEDS_ATTENTION,
 }
 
-_ACTIVE = re.compile(
+_BEST_TO_WORST = (COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, KEPT, COMPENSATING, NEEDS_ATTENTION, ERROR)
+
+_CONTROL_CHARACTERS = re.compile(
     r"[\x00-\x08\x0b-\x1f\x7f-\x9f"  # C0 except newline and tab, DEL, C1: escape sequences start with these
     r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional controls reorder the text around them
     r"\u2028\u2029"  # line and paragraph separators
@@ -67,7 +74,7 @@ MAX_LINE = 800
 """The maximum length of a one-line message in characters."""
 
 HINT_AFTER = 5.0
-"""Seconds."""
+"""Seconds for which a command waits before it says what it may be waiting for."""
 
 ResultT = TypeVar("ResultT")
 
@@ -86,12 +93,8 @@ def exit_code_of(state: SagaState | Ending) -> int:
 
 
 def worst(codes: list[int]) -> int:
-    """The worst of several exit codes. From worst to best: 1, 4, 6, 9, 3, 2, 7, 5, 0."""
-    return max(
-        codes,
-        key=(COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, KEPT, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
-        default=COMMITTED,
-    )
+    """Return the worst of several exit codes, for a command that has run several sagas."""
+    return max(codes, key=_BEST_TO_WORST.index, default=COMMITTED)
 
 
 def print_json(value: JsonValue) -> None:
@@ -142,15 +145,21 @@ class PlainConsole(Console):
         from rich.table import Table  # noqa: PLC0415 - keeps --help fast
 
         if isinstance(renderable, Table):
-            for column in renderable.columns:
-                # By default, rich truncates long words, and a truncated id can't be copied.
-                column.overflow = "fold"
-            # The first column often has ids, which can only be copied in one piece.
-            for first in renderable.columns[:1]:
-                first.no_wrap = max((len(str(cell)) for cell in first.cells), default=0) <= self.width // 2
-        # Escape what was passed as rich's ``Text``.
+            self._keep_ids_copyable(renderable)
+        # Rich's ``Text`` objects don't pass through ``render_str``, so escape them here.
         for segment in super().render(renderable, options):
             yield segment if segment.control else Segment(visible(segment.text), segment.style)
+
+    def _keep_ids_copyable(self, table: Table) -> None:
+        for column in table.columns:
+            # By default, rich truncates long words, and a truncated id can't be copied.
+            column.overflow = "fold"
+
+        if table.columns:
+            # The first column often has ids. Keep each on one line, unless that would take over half of the width.
+            first = table.columns[0]
+            widest = max((len(str(cell)) for cell in first.cells), default=0)
+            first.no_wrap = widest <= self.width // 2
 
 
 def stdout() -> Console:
@@ -165,13 +174,12 @@ def stderr() -> Console:
 
 # Escaping of untrusted text, so that it can't control a terminal, a browser, a spreadsheet or a log.
 #
-# Such text comes from models, providers, batches and other processes. The consoles in ``console`` escape
-# everything that they print.
+# Such text comes from models, providers, batches and other processes. ``PlainConsole`` escapes all that it prints.
 
 
 def visible(text: str) -> str:
     r"""The text with control characters as escapes (``\x1b``, ``\u202e``), except newlines and tabs."""
-    return _ACTIVE.sub(_escape, text.replace("\r\n", "\n"))
+    return _CONTROL_CHARACTERS.sub(_escape, text.replace("\r\n", "\n"))
 
 
 def one_line(text: str) -> str:
@@ -182,7 +190,7 @@ def one_line(text: str) -> str:
 
 def in_json(document: str) -> str:
     """JSON text with the control characters that JSON allows in strings replaced by JSON escapes."""
-    return _ACTIVE.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+    return _CONTROL_CHARACTERS.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
 def csv_cell(text: str) -> str:

@@ -27,7 +27,13 @@ ResultT = TypeVar("ResultT")
 
 
 class _Interruption:
-    """The signals that this process received. There is only one instance."""
+    """The signals that this process received. There is only one instance.
+
+    Attributes:
+        last: The last signal.
+        count: The number of signals since the current coroutine was started.
+        cancel: Cancels that coroutine; None while the command runs synchronous code.
+    """
 
     def __init__(self) -> None:
         self.last: signal.Signals | None = None
@@ -35,6 +41,7 @@ class _Interruption:
         self.cancel: Callable[[], object] | None = None
 
     def receive(self, number: int, _frame: FrameType | None) -> None:
+        """Handle a signal: interrupt the command, or end the process if repeated signals have not stopped it."""
         self.last = signal.Signals(number)
         if self.cancel is None:
             raise KeyboardInterrupt
@@ -93,6 +100,7 @@ def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> Result
         KeyboardInterrupt: The coroutine was cancelled by a signal.
     """
     _interruption.count = 0
+    # If a signal arrives before the coroutine has started, closing it prevents the warning that it was never awaited.
     with closing(work):
         try:
             return runner.run(_cancellable(work))
@@ -119,7 +127,9 @@ async def wait_for_signal() -> None:
 
 
 async def _cancellable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    """Await ``work``, and meanwhile let the signal handler cancel this task."""
+    task = asyncio.current_task()
+    loop = asyncio.get_running_loop()
     if task is not None:
         _interruption.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
     try:

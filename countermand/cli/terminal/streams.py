@@ -49,8 +49,9 @@ class _Descriptor(FileIO):
         try:
             return super().write(b)
         except OSError as error:
-            broken = TerminalClosed if self._terminal and error.errno == EIO else OutputBroken
-            raise broken(error.errno, error.strerror) from error
+            if self._terminal and error.errno == EIO:
+                raise TerminalClosed(error.errno, error.strerror) from error
+            raise OutputBroken(error.errno, error.strerror) from error
 
 
 def debugging() -> bool:
@@ -85,14 +86,18 @@ def silence_libraries() -> None:
 
 
 def _output(number: int, encoding: str) -> TextIOWrapper:
+    """Open standard output (1) or standard error (2), so that a failed write raises ``OutputBroken``."""
     raw = _Descriptor(number)
-    return TextIOWrapper(
-        BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=number == 2 or raw.isatty()  # noqa: PLR2004
-    )  # fmt: skip
+    is_standard_error = number == 2  # noqa: PLR2004
+    line_buffering = is_standard_error or raw.isatty()
+    return TextIOWrapper(BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=line_buffering)
 
 
 def _open_if_closed(number: int) -> None:
-    """Open the null device for a stream that was closed when the process started."""
+    """Open the null device for a stream that was closed when the process started.
+
+    Otherwise the next file that is opened would get the stream's number, and with it the stream's output.
+    """
     try:
         os.fstat(number)
     except OSError:
@@ -108,12 +113,18 @@ def check_arguments(arguments: Sequence[str]) -> None:
     Raises:
         CommandError: The message names the option, or the argument's number.
     """
-    option = ""
+    previous_option = ""
     for number, argument in enumerate(arguments, start=1):
-        named, sign, value = argument.partition("=") if argument.startswith("--") else ("", "", argument)
-        check_text(named, f"argument {number}")
-        check_text(value, named or option or f"argument {number}")
-        option = (named or argument if argument.startswith("-") else "") if not sign else ""
+        position = f"argument {number}"
+        if argument.startswith("--"):
+            option, equals_sign, value = argument.partition("=")
+            check_text(option, position)
+            check_text(value, option)
+            # Without "=", the next argument may be this option's value.
+            previous_option = "" if equals_sign else option
+        else:
+            check_text(argument, previous_option or position)
+            previous_option = argument if argument.startswith("-") else ""
 
 
 def check_environment(environment: Mapping[str, str]) -> None:
@@ -165,7 +176,9 @@ class _Readable(logging.Formatter):
 class _JsonLines(logging.Formatter):
     @override
     def format(self, record: logging.LogRecord) -> str:
-        line = {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES} | {
+        extras = {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
+        line = {
+            **extras,
             "timestamp": datetime.fromtimestamp(record.created, UTC).isoformat(),
             "level": record.levelname.lower(),
             "logger": record.name,
