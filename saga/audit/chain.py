@@ -1,4 +1,12 @@
-"""The hashes of the log: a receipt's signed chain of entries, and the Merkle tree over all receipts."""
+"""The hashes and signatures that make a change to the audit log detectable.
+
+When a saga closes, its *entries* (see ``entries.py``) are appended in three stages:
+
+1. Each entry is hashed. A signed *receipt* lists these digests, so no entry can be edited, dropped or moved unnoticed.
+2. The receipt becomes the next *leaf* of a Merkle tree, so no whole receipt can be either.
+3. The tree's new root is signed, as its *head*. Whoever keeps a copy of a head can later detect a log that was
+   shortened or rewritten, even by someone who has the signing key.
+"""
 
 import base64
 import hashlib
@@ -69,7 +77,7 @@ class RecordSeal(Frozen):
 class Receipt(Signed):
     """Signed proof of a saga's entries. ``n`` counts a saga's receipts from 1; later ones are amendments.
 
-    ``digests`` holds the SHA-256 of each entry's record. With it a verifier can name the entry that was changed, and
+    ``digests`` holds the SHA-256 of each stored entry. With it a verifier can name the entry that was changed, and
     a holder can disclose one entry without the others. ``head`` is the hash chain over them. Hashes are hexadecimal.
     """
 
@@ -90,7 +98,7 @@ class TreeHead(Signed):
     root: str
 
 
-def to_record(entry: Entry, salt: bytes) -> bytes:
+def serialize_entry(entry: Entry, salt: bytes) -> bytes:
     """An entry as the log stores it: salted, in canonical JSON."""
     return rfc8785.dumps(entry.model_dump(mode="json", context=salt))
 
@@ -128,7 +136,7 @@ def sign_receipt(
     signer: Signer,
     record: RecordSeal | None = None,
 ) -> Receipt:
-    """Sign a receipt for the records with these digests."""
+    """Sign a receipt for the entries with these digests. ``record`` also signs the write to the saga's record."""
     head = chain_head(saga_id, n, previous, digests)
     unsigned = Receipt(
         saga=saga_id,
@@ -161,7 +169,7 @@ def _signature(statement: Signed, signer: Signer) -> SignatureText:
 
 
 def leaf_hash(data: bytes) -> bytes:
-    """The hash of a leaf."""
+    """The hash of a leaf. Its prefix differs from an inner node's, so that neither can be passed off as the other."""
     return hashlib.sha256(b"\x00" + data).digest()
 
 
@@ -171,18 +179,27 @@ def node_hash(left: bytes, right: bytes) -> bytes:
 
 
 def nodes_of(leaves: Range) -> list[Node]:
-    """The complete subtrees, left to right, that make up a range of a root or a proof."""
+    """Split a range of leaves into complete subtrees, left to right, each as large as possible.
+
+    For example, the leaves 0 to 6 are the subtrees (2, 0), (1, 2) and (0, 6), with 4, 2 and 1 leaves. This holds for
+    the ranges of roots and proofs, which always begin where their largest subtree does.
+    """
     begin, end = leaves
     nodes: list[Node] = []
     while begin < end:
+        # The highest level whose subtrees fit into the rest of the range.
         level = (end - begin).bit_length() - 1
-        nodes.append((level, begin >> level))
-        begin += 1 << level
+        width = 2**level
+        nodes.append((level, begin // width))
+        begin += width
     return nodes
 
 
 def range_hash(leaves: Range, lookup: Lookup) -> bytes:
-    """MTH (RFC 6962, 2.1) of a range; the root if the range starts at the first leaf."""
+    """Return the Merkle tree hash of a range (MTH in RFC 6962, 2.1). For the range of all leaves, that is the root.
+
+    The range's subtrees are joined from right to left, because the left child of a node is always a complete subtree.
+    """
     nodes = nodes_of(leaves)
     if not nodes:
         return EMPTY_ROOT
@@ -193,12 +210,20 @@ def range_hash(leaves: Range, lookup: Lookup) -> bytes:
 
 
 def completed_by(index: int, leaf: bytes, lookup: Lookup) -> Iterator[tuple[Node, bytes]]:
-    """The nodes that a new leaf at ``index`` adds: itself, and each subtree that it completes."""
-    level, current = 0, leaf
+    """Yield the nodes that a new leaf at ``index`` adds, with their hashes: the leaf, and each subtree it completes.
+
+    For example, leaf 3 adds the nodes (0, 3), (1, 1) and (2, 0), whereas leaf 4 adds only (0, 4).
+    """
+    level = 0
+    current = leaf
     yield (level, index), current
-    while index & 1:
-        current = node_hash(lookup((level, index - 1)), current)
-        level, index = level + 1, index >> 1
+
+    # A node with an odd index is a right child, and so completes its parent.
+    while index % 2 == 1:
+        left_sibling = lookup((level, index - 1))
+        current = node_hash(left_sibling, current)
+        level += 1
+        index //= 2
         yield (level, index), current
 
 
@@ -247,7 +272,10 @@ def inclusion_ranges(index: int, size: int) -> list[Range]:
     """
     if not 0 <= index < size:
         raise ValueError(f"a tree of {size} leaves has no leaf {index}")
-    begin, end = 0, size
+
+    # Descend from the root to the leaf. At each split, the half without the leaf belongs to the proof.
+    begin = 0
+    end = size
     path: list[Range] = []
     while end - begin > 1:
         middle = begin + _largest_power_below(end - begin)
@@ -261,4 +289,6 @@ def inclusion_ranges(index: int, size: int) -> list[Range]:
 
 
 def _largest_power_below(number: int) -> int:
-    return 1 << (number - 1).bit_length() - 1
+    """The largest power of two that is less than a number, which must be at least 2."""
+    exponent = (number - 1).bit_length() - 1
+    return 2**exponent

@@ -1,7 +1,15 @@
-"""Checks the parts of an audit log: each leaf against its receipt, and each saga's record against its seal."""
+"""Checks the parts of an audit log: each leaf against its receipt, and each saga's record against its seal.
+
+A check says not only that something was changed, but what. If the amount in a saga's third entry is edited in the
+database, that entry's hash no longer is the third digest of the signed receipt, and the finding is ``entry_edited`` at
+entry 3. ``verify.py`` runs these checks over a whole log, and adds the checks of the tree.
+
+Any row may have been written by an attacker, so a row that can't be parsed is a finding and not an exception.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from typing import Literal, NamedTuple
 
@@ -17,6 +25,7 @@ from countermand.saga.audit.database import (
     Leaf,
     ReceiptRow,
     RecordRow,
+    StoredEntry,
     StoredReceipt,
     TermRow,
 )
@@ -103,7 +112,7 @@ class Verification(Frozen):
         return not self.findings
 
 
-# Checks one leaf: records against their receipt, the receipt against its key, steps against their verdicts.
+# Checks one leaf: entries against their receipt, the receipt against its key, steps against their verdicts.
 
 
 class CheckedLeaf(NamedTuple):
@@ -113,61 +122,59 @@ class CheckedLeaf(NamedTuple):
     entries: tuple[Entry, ...]
 
 
-SignatureFault = Literal[FindingKind.UNKNOWN_KEY, FindingKind.RETIRED_KEY, FindingKind.BAD_SIGNATURE]
+class SignatureFault(NamedTuple):
+    """Why a signature is not accepted."""
+
+    kind: Literal[FindingKind.UNKNOWN_KEY, FindingKind.RETIRED_KEY, FindingKind.BAD_SIGNATURE]
+    message: str
 
 
-def signature_fault(statement: Signed, leaf: int, keyring: Keyring) -> tuple[SignatureFault, str] | None:
-    """What is wrong with the signature of a statement that was made at this leaf; None if it is valid."""
+def signature_fault(statement: Signed, leaf: int, keyring: Keyring) -> SignatureFault | None:
+    """Check the signature of a receipt or a head that was made at this leaf. Returns None if it is valid."""
     key = keyring.find(statement.key)
     if key is None:
-        return FindingKind.UNKNOWN_KEY, f"signed with {statement.key}, which is not in the keyring"
+        return SignatureFault(FindingKind.UNKNOWN_KEY, f"signed with {statement.key}, which is not in the keyring")
     if not key.verifies(statement.signed_bytes(), statement.signature):
-        return (
-            FindingKind.BAD_SIGNATURE,
-            f"the signature of {statement.key} is invalid: the content was edited after signing",
-        )
+        message = f"the signature of {statement.key} is invalid: the content was edited after signing"
+        return SignatureFault(FindingKind.BAD_SIGNATURE, message)
     if not key.covers(leaf):
+        # A key may have been retired because it was stolen, so it counts only for the leaves of its own time.
         until = "on" if key.until is None else f"to {key.until - 1}"
-        return FindingKind.RETIRED_KEY, f"signed with {key.id}, which is trusted only from leaf {key.since} {until}"
+        message = f"signed with {key.id}, which is trusted only from leaf {key.since} {until}"
+        return SignatureFault(FindingKind.RETIRED_KEY, message)
     return None
 
 
 def check_leaf(
-    stored: StoredReceipt, records: Sequence[tuple[int, str]], leaf: int, keyring: Keyring
+    stored: StoredReceipt, rows: Sequence[StoredEntry], leaf: int, keyring: Keyring
 ) -> tuple[CheckedLeaf | None, list[Finding]]:
     """Verify one leaf. Returns its parsed content (None if its receipt is unreadable) and the findings."""
-    broken = Finding(
-        kind=FindingKind.RECEIPT_BROKEN,
-        message="the receipt is unreadable",
-        saga=stored.saga,
-        receipt=stored.n,
-        leaf=leaf,
-    )
-    try:
-        receipt = Receipt.model_validate_json(stored.body)
-    except ValidationError:
-        return None, [broken]
     findings: list[Finding] = []
 
     def report(kind: FindingKind, message: str, entry: int | None = None) -> None:
-        findings.append(broken.model_copy(update={"kind": kind, "message": message, "entry": entry}))
+        findings.append(Finding(kind=kind, message=message, saga=stored.saga, receipt=stored.n, entry=entry, leaf=leaf))
 
-    fault = signature_fault(receipt, leaf, keyring)
-    if fault:
-        report(*fault)
+    try:
+        receipt = Receipt.model_validate_json(stored.body)
+    except ValidationError:
+        report(FindingKind.RECEIPT_BROKEN, "the receipt is unreadable")
+        return None, findings
+
+    # Are the receipt and the entries the ones that were signed?
+    if fault := signature_fault(receipt, leaf, keyring):
+        report(fault.kind, fault.message)
     if (stored.saga, stored.n, stored.content) != (receipt.saga, receipt.n, content_hash(receipt.digests)):
-        report(
-            FindingKind.RECEIPT_BROKEN,
-            f"its row does not match it: saga {receipt.saga!r}, receipt {receipt.n}",
-        )
+        report(FindingKind.RECEIPT_BROKEN, f"its row does not match it: saga {receipt.saga!r}, receipt {receipt.n}")
     if chain_head(receipt.saga, receipt.n, receipt.previous, receipt.digests) != receipt.head:
         report(FindingKind.RECEIPT_BROKEN, "its hash chain does not end in its head")
-    for difference in _differences(receipt.digests, records):
-        report(*difference)
+    for kind, message, seq in _differences(receipt.digests, rows):
+        report(kind, message, seq)
     if findings:
         return CheckedLeaf(receipt, ()), findings
+
+    # They are authentic. Do they show that the policy allowed every step?
     try:
-        entries = read_entries(body for _, body in records)
+        entries = read_entries(row.body for row in rows)
     except ValidationError:
         report(FindingKind.RECEIPT_BROKEN, "a newer version of Countermand wrote an entry: upgrade to verify it")
         return CheckedLeaf(receipt, ()), findings
@@ -182,62 +189,74 @@ def read_leaf(leaf: Leaf) -> CheckedLeaf:
     Raises:
         AuditError: The leaf is unreadable.
     """
-    try:
-        if leaf.receipt is not None:
+    if leaf.receipt is not None:
+        with suppress(ValidationError):
             receipt = Receipt.model_validate_json(leaf.receipt.body)
-            return CheckedLeaf(receipt, read_entries(body for _, body in leaf.records))
-    except ValidationError:
-        pass
+            return CheckedLeaf(receipt, read_entries(row.body for row in leaf.entry_rows))
     raise AuditError(f"leaf {leaf.number} is unreadable: run `countermand audit verify`")
 
 
 def read_entries(bodies: Iterable[str]) -> tuple[Entry, ...]:
-    """Parse records as entries.
+    """Parse stored entries.
 
     Raises:
-        pydantic.ValidationError: A record is not a valid entry.
+        pydantic.ValidationError: A body is not a valid entry.
     """
     return tuple(_ENTRY.validate_json(body) for body in bodies)
 
 
-def _differences(signed: Sequence[str], records: Sequence[tuple[int, str]]) -> Iterator[tuple[FindingKind, str, int]]:
-    """How the records differ from the signed digests: kind, message and entry number of each difference."""
-    stored = {seq: sha256(body.encode()) for seq, body in records}
+def _differences(signed: Sequence[str], rows: Sequence[StoredEntry]) -> Iterator[tuple[FindingKind, str, int]]:
+    """Compare stored entries with the signed digests. Yields the kind, message and entry number of each difference.
+
+    Deleting one entry can shift all later ones. So an entry in the wrong place is reported only if that is all that
+    has happened; otherwise the findings name just the entries that are missing or new.
+    """
+    stored = {row.seq: sha256(row.body.encode()) for row in rows}
     expected = dict(enumerate(signed, start=1))
     if stored == expected:
         return
+
+    # The digests that were signed and are nowhere in the rows, and the reverse.
     missing = Counter(signed) - Counter(stored.values())
     added = Counter(stored.values()) - Counter(signed)
     for seq in sorted(expected.keys() | stored.keys()):
-        was, now = expected.get(seq), stored.get(seq)
-        if was == now:
+        signed_here = expected.get(seq)
+        stored_here = stored.get(seq)
+        if signed_here == stored_here:
             continue
-        deleted, inserted = was is not None and missing[was] > 0, now is not None and added[now] > 0
-        if deleted and inserted:
+
+        is_deleted = signed_here in missing
+        is_inserted = stored_here in added
+        if is_deleted and is_inserted:
             yield FindingKind.ENTRY_EDITED, "the entry differs from the signed one", seq
-        elif deleted:
+        elif is_deleted:
             yield FindingKind.ENTRY_DELETED, "the entry that was signed here is missing", seq
-        elif inserted:
+        elif is_inserted:
             yield FindingKind.ENTRY_INSERTED, "the entry was never signed", seq
         elif not missing and not added:
-            origin = next((number for number, digest in expected.items() if digest == now), None)
+            origin = next((number for number, digest in expected.items() if digest == stored_here), None)
             yield FindingKind.ENTRIES_SWAPPED, f"the entry here was signed as entry {origin}", seq
 
 
 def _ran_unapproved(entries: Sequence[Entry]) -> set[int]:
-    """Steps that ran without a prior approval, whether or not their verdict required one."""
+    """Return the steps that ran without a prior approval, whether or not their verdict required one."""
     approved: set[int] = set()
-    ran: set[int] = set()
+    unapproved: set[int] = set()
     for entry in entries:
         if isinstance(entry, ApprovalEntry):
-            (approved.add if entry.granted else approved.discard)(entry.step_no)
-        elif isinstance(entry, OutcomeEntry) and entry.outcome is not Outcome.REFUSED:
-            ran |= {entry.step_no} - approved
-    return ran
+            if entry.granted:
+                approved.add(entry.step_no)
+            else:
+                approved.discard(entry.step_no)
+        elif isinstance(entry, OutcomeEntry):
+            may_have_effect = entry.outcome is not Outcome.REFUSED
+            if may_have_effect and entry.step_no not in approved:
+                unapproved.add(entry.step_no)
+    return unapproved
 
 
 def _steps_without_verdict(entries: Sequence[Entry]) -> Iterator[tuple[int, str]]:
-    """Steps that ran without the guard's permission."""
+    """Find the steps that ran without the guard's permission. Yields the number of each one's entry, and a message."""
     verdicts: dict[int | None, VerdictEntry] = {}
     unapproved = _ran_unapproved(entries)
     for entry in entries:
@@ -291,10 +310,14 @@ class StoredClosing(NamedTuple):
     @property
     def seal(self) -> RecordSeal:
         """The digest of this closing, which its receipt signs. It stays the same when the payload key is replaced."""
-        signed = self._replace(line=content_of(self.line), body=content_of(self.body))
-        # An edited row may have values of any type.
-        parts = (sha256(value if isinstance(value, bytes) else repr(value).encode("utf-16")) for value in signed)
-        return RecordSeal(execution=str(self.execution), digest=sha256("".join(parts).encode()))
+        # ``rekey`` rewrites the key part of an envelope, so only the content part is signed.
+        columns = self._replace(line=content_of(self.line), body=content_of(self.body))
+        digests = ""
+        for value in columns:
+            # An edited row may have values of any type, and ``repr`` takes them all.
+            data = value if isinstance(value, bytes) else repr(value).encode("utf-16")
+            digests += sha256(data)
+        return RecordSeal(execution=str(self.execution), digest=sha256(digests.encode()))
 
 
 def closings_of(connection: Connection, record: int) -> list[StoredClosing]:
@@ -313,13 +336,17 @@ def closings_of(connection: Connection, record: int) -> list[StoredClosing]:
 def record_fault(
     connection: Connection, record: int, closings: Sequence[StoredClosing], keyring: Keyring
 ) -> str | None:
-    """How a record with these closings differs from what was signed; None if it does not.
+    """Say how a record with these closings differs from what was signed; None if it does not.
 
-    Receipts before the first stored closing are ignored, because an erased saga may close again.
+    Each closing must have a receipt with its seal, and each such receipt must have its closing. Otherwise, deleting the
+    closing of a revocation would make the saga look committed again. Receipts before the first stored closing are
+    ignored, because an erased saga may close again.
     """
     if not closings:
         return "its record has no content"
-    stored, latest = {closing.leaf: closing.seal for closing in closings}, closings[-1]
+    latest = closings[-1]
+    stored = {closing.leaf: closing.seal for closing in closings}
+
     receipts = select(ReceiptRow.leaf, ReceiptRow.body).where(ReceiptRow.saga == latest.saga)
     signed: dict[int, RecordSeal] = {}
     for leaf, body in connection.execute(receipts.where(ReceiptRow.leaf >= min(stored))).all():
@@ -328,11 +355,14 @@ def record_fault(
         except ValidationError:
             return "a receipt of its record is unreadable"
         if fault := signature_fault(receipt, leaf, keyring):
-            return f"a receipt of its record is not valid: {fault[1]}"
+            return f"a receipt of its record is not valid: {fault.message}"
         if receipt.record and receipt.record.execution == latest.execution:
             signed[leaf] = receipt.record
-    state = connection.execute(select(RecordRow.decided, RecordRow.state).filter_by(id=record)).one()
-    if signed != stored or tuple(state) != (latest.decided, latest.state):
+
+    # These two columns of the record change over time, so no seal covers them. They must be the latest closing's.
+    row = connection.execute(select(RecordRow.decided, RecordRow.state).filter_by(id=record)).one()
+    is_up_to_date = row.decided == latest.decided and row.state == latest.state
+    if signed != stored or not is_up_to_date:
         return "its record differs from the one that was signed"
     return None
 
@@ -352,11 +382,17 @@ def _check_indexed(connection: Connection, record: int, closings: Sequence[Store
     """Compare a record's search terms and claims with those that its authentic closings list."""
     latest = closings[-1]
     indexed = [Indexed.model_validate_json(closing.indexed) for closing in closings]
-    signed = {(term, latest.tenant, latest.started) for each in indexed for term in each.terms}
+
+    # A record has the terms of all its closings.
+    signed: set[tuple[str, str, int]] = set()
+    for of_closing in indexed:
+        signed.update((term, latest.tenant, latest.started) for term in of_closing.terms)
     stored = connection.execute(select(TermRow.term, TermRow.tenant, TermRow.started).filter_by(record=record))
     if set(map(tuple, stored)) != signed:
         message = "its search terms differ from the signed ones, so a search may miss it, or find it wrongly"
         yield Finding(kind=FindingKind.INDEX_EDITED, message=message, saga=latest.saga)
+
+    # Only the latest closing says which steps are still in effect.
     for action in indexed[-1].claims:
         if connection.scalar(select(ClaimRow.action).filter_by(action=action)) is None:
             message = f"its claim of {action} was deleted, so once_per may let that call be made again"
@@ -364,6 +400,7 @@ def _check_indexed(connection: Connection, record: int, closings: Sequence[Store
 
 
 def _check_counts(connection: Connection) -> Iterator[Finding]:
+    """Count the records again, and compare the result with the precomputed counts that the overview shows."""
     groups = (RecordRow.tenant, (RecordRow.started // HOUR).label("hour"), RecordRow.state, RecordRow.failed_tool)
     actual = connection.execute(select(*groups, func.count()).group_by(*groups))
     stored = connection.execute(

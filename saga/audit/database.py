@@ -55,7 +55,7 @@ class ReceiptRow(LogTables):
 
 
 class EntryRow(LogTables):
-    """One record of a receipt. ``body`` is its canonical JSON."""
+    """One entry of a receipt. ``body`` is its canonical JSON."""
 
     __tablename__ = "audit_entries"
     __table_args__ = ({"sqlite_with_rowid": False},)
@@ -219,12 +219,19 @@ class StoredReceipt(NamedTuple):
     body: str
 
 
+class StoredEntry(NamedTuple):
+    """An entry's row: its number within its receipt, and its canonical JSON."""
+
+    seq: int
+    body: str
+
+
 class Leaf(NamedTuple):
-    """A leaf as stored: its receipt (None if missing), and its records with their sequence numbers."""
+    """A leaf as stored: its receipt (None if that row is missing), and the rows of its entries."""
 
     number: int
     receipt: StoredReceipt | None
-    records: tuple[tuple[int, str], ...]
+    entry_rows: tuple[StoredEntry, ...]
 
 
 class LogReader:
@@ -250,27 +257,36 @@ class LogReader:
 
     def leaves(self) -> Iterator[Leaf]:
         """All leaves in order, including those whose receipt is missing."""
+        # Page by the receipts, and leave the first and the last page unbounded, so that no stray entry is missed.
         after: int | None = None
-        more = True
-        while more:
+        while True:
             page = select(ReceiptRow.leaf).order_by(ReceiptRow.leaf).limit(_LEAVES_AT_ONCE)
-            receipts = self.connection.scalars(page if after is None else page.where(ReceiptRow.leaf > after)).all()
-            more = len(receipts) == _LEAVES_AT_ONCE
-            last = receipts[-1] if more else None
-            yield from self._between(after, last)
-            after = last
+            if after is not None:
+                page = page.where(ReceiptRow.leaf > after)
+            numbers = self.connection.scalars(page).all()
+
+            if len(numbers) < _LEAVES_AT_ONCE:
+                yield from self._between(after, None)
+                return
+            yield from self._between(after, numbers[-1])
+            after = numbers[-1]
 
     def max_leaves(self) -> int:
-        """An upper bound of the log's size: a row with a higher leaf number was inserted by someone else."""
+        """An upper bound of the log's size: a row with a higher leaf number was inserted by someone else.
+
+        Each leaf has a receipt and a head, so the sum of both is still a bound after many of them were deleted.
+        """
         receipts = self.connection.scalar(select(func.count()).select_from(ReceiptRow)) or 0
-        return receipts + (self.connection.scalar(select(func.count()).select_from(HeadRow)) or 0)
+        heads = self.connection.scalar(select(func.count()).select_from(HeadRow)) or 0
+        return receipts + heads
 
     def leaves_of(self, saga_id: str) -> list[Leaf]:
         """The saga's leaves, in the order of its receipts."""
-        receipts = self.connection.scalars(
-            select(ReceiptRow.leaf).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
-        ).all()
-        return [leaf for index in receipts for leaf in self._between(index - 1, index)]
+        query = select(ReceiptRow.leaf).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
+        leaves: list[Leaf] = []
+        for number in self.connection.scalars(query).all():
+            leaves += self._between(number - 1, number)
+        return leaves
 
     def node(self, node: Node) -> bytes | None:
         """A stored node, or None."""
@@ -285,21 +301,25 @@ class LogReader:
 
     def _between(self, after: int | None, last: int | None) -> Iterator[Leaf]:
         """The leaves after ``after`` up to and including ``last``; None means no bound."""
-        rows = select(ReceiptRow.leaf, ReceiptRow.saga, ReceiptRow.n, ReceiptRow.content, ReceiptRow.body)
-        entries = select(EntryRow.leaf, EntryRow.seq, EntryRow.body).order_by(EntryRow.leaf, EntryRow.seq)
+        receipt_query = select(ReceiptRow.leaf, ReceiptRow.saga, ReceiptRow.n, ReceiptRow.content, ReceiptRow.body)
+        entry_query = select(EntryRow.leaf, EntryRow.seq, EntryRow.body).order_by(EntryRow.leaf, EntryRow.seq)
         if after is not None:
-            rows, entries = rows.where(ReceiptRow.leaf > after), entries.where(EntryRow.leaf > after)
+            receipt_query = receipt_query.where(ReceiptRow.leaf > after)
+            entry_query = entry_query.where(EntryRow.leaf > after)
         if last is not None:
-            rows, entries = rows.where(ReceiptRow.leaf <= last), entries.where(EntryRow.leaf <= last)
-        receipts = {
-            leaf: StoredReceipt(saga, n, content, body)
-            for leaf, saga, n, content, body in self.connection.execute(rows)
-        }
-        records: dict[int, list[tuple[int, str]]] = {}
-        for leaf, seq, body in self.connection.execute(entries):
-            records.setdefault(leaf, []).append((seq, body))
-        for number in sorted(receipts.keys() | records.keys()):
-            yield Leaf(number, receipts.get(number), tuple(records.get(number, ())))
+            receipt_query = receipt_query.where(ReceiptRow.leaf <= last)
+            entry_query = entry_query.where(EntryRow.leaf <= last)
+
+        receipts: dict[int, StoredReceipt] = {}
+        for leaf, saga, n, content, body in self.connection.execute(receipt_query):
+            receipts[leaf] = StoredReceipt(saga, n, content, body)
+        entries: dict[int, list[StoredEntry]] = {}
+        for leaf, seq, body in self.connection.execute(entry_query):
+            entries.setdefault(leaf, []).append(StoredEntry(seq, body))
+
+        # In a damaged log, a leaf may have entries without a receipt, or the reverse.
+        for number in sorted(receipts.keys() | entries.keys()):
+            yield Leaf(number, receipts.get(number), tuple(entries.get(number, ())))
 
 
 @contextmanager
@@ -319,17 +339,23 @@ def read_log(where: str | Path) -> Generator[LogReader]:
 
 @cache
 def _nodes_query(count: int) -> Select[int, int, bytes]:
+    """Build the query for a number of nodes, with the parameters ``level0``, ``index0``, ``level1`` and so on."""
     # Not `(level, index) IN (...)`: SQLite scans the whole table for it.
-    each = (and_(NodeRow.level == bindparam(f"l{n}"), NodeRow.index == bindparam(f"i{n}")) for n in range(count))
-    return select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *each))
+    conditions = [
+        and_(NodeRow.level == bindparam(f"level{n}"), NodeRow.index == bindparam(f"index{n}")) for n in range(count)
+    ]
+    # ``false()`` is for the first append, which asks for no nodes.
+    return select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *conditions))
 
 
 def fetch_nodes(connection: Connection, nodes: Iterable[Node]) -> Lookup:
-    """Fetch the nodes in one query, and return their lookup."""
-    wanted = [*nodes]
-    values = {f"l{n}": level for n, (level, _) in enumerate(wanted)}
-    values |= {f"i{n}": index for n, (_, index) in enumerate(wanted)}
-    rows = connection.execute(_nodes_query(len(wanted)), values)
+    """Fetch the nodes in one query, and return a function that looks up their hashes."""
+    wanted = list(nodes)
+    parameters: dict[str, int] = {}
+    for n, (level, index) in enumerate(wanted):
+        parameters[f"level{n}"] = level
+        parameters[f"index{n}"] = index
+    rows = connection.execute(_nodes_query(len(wanted)), parameters)
     hashes = {(level, index): value for level, index, value in rows}
 
     def lookup(node: Node) -> bytes:

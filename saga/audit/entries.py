@@ -40,6 +40,7 @@ def proves(value: BaseModel | JsonValue, stored: str, salt: bytes) -> bool:
 
 
 def _with_salt(value: str, info: SerializationInfo[bytes | None]) -> str:
+    """Serialize a digest: salted if the caller has passed a salt as the context, and otherwise as it is."""
     return value if info.context is None else salted(value, info.context)
 
 

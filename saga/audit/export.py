@@ -24,12 +24,26 @@ from countermand.saga.model.types import Effect, JsonObject, Outcome
 Proof = list[bytes]
 
 VERSION = "1.3.0"
+"""The version of OCSF. The numbers below are from its schema."""
 
-_APPLICATION, _API_ACTIVITY = 6, 6003
-_CREATE, _READ, _DELETE, _OTHER = 1, 2, 4, 99
-_INFORMATIONAL, _MEDIUM, _HIGH = 1, 3, 4
-_SUCCESS, _FAILURE = 1, 2
-_USER, _ADMIN, _SYSTEM = 1, 2, 3
+_CATEGORY_APPLICATION = 6
+_CLASS_API_ACTIVITY = 6003
+
+_ACTIVITY_CREATE = 1
+_ACTIVITY_READ = 2
+_ACTIVITY_DELETE = 4
+_ACTIVITY_OTHER = 99
+
+_SEVERITY_INFORMATIONAL = 1
+_SEVERITY_MEDIUM = 3
+_SEVERITY_HIGH = 4
+
+_STATUS_SUCCESS = 1
+_STATUS_FAILURE = 2
+
+_USER_REGULAR = 1
+_USER_ADMIN = 2
+_USER_SYSTEM = 3
 
 
 # Exports receipts with inclusion proofs as JSON lines. examples/verify_audit.py verifies them without this code.
@@ -44,14 +58,15 @@ def export(reader: LogReader) -> Iterator[str]:
         AuditError: The log is empty, or a receipt is missing.
     """
     head = _head(reader)
+    # Every leaf needs a proof, so build the tree in memory once, and spare a query for each.
     tree = Tree()
     for leaf in reader.leaves():
         tree.append(leaf_hash(_body(leaf).encode()))
-    return _lines(
-        head,
-        reader.leaves(),
-        lambda leaf: [range_hash(leaves, tree.node) for leaves in inclusion_ranges(leaf, head.size)],
-    )
+
+    def proof_of(leaf: int) -> Proof:
+        return [range_hash(leaves, tree.node) for leaves in inclusion_ranges(leaf, head.size)]
+
+    return _lines(head, reader.leaves(), proof_of)
 
 
 def prove(reader: LogReader, saga_id: str) -> Iterator[str]:
@@ -74,7 +89,7 @@ def _lines(head: TreeHead, leaves: Iterable[Leaf], proof: Callable[[int], Proof]
             {
                 "leaf": leaf.number,
                 "receipt": json.loads(_body(leaf)),
-                "entries": [json.loads(body) for _, body in leaf.records],
+                "entries": [json.loads(row.body) for row in leaf.entry_rows],
                 "proof": [sibling.hex() for sibling in proof(leaf.number)],
             }
         )
@@ -105,36 +120,41 @@ def export_ocsf(reader: LogReader) -> Iterator[str]:
     Raises:
         AuditError: A receipt is missing or unreadable.
     """
-    tools: dict[str, str] = {}
+    # The entries of an outcome and an undo name only their step's key. Its tool is in the step's earlier entry.
+    tool_by_key: dict[str, str] = {}
     for leaf in reader.leaves():
         receipt, entries = read_leaf(leaf)
         for entry in entries:
             if isinstance(entry, StepEntry):
-                tools[entry.key] = entry.tool
-            yield json.dumps(_event(f"{leaf.number}.{entry.seq}", receipt.saga, entry, tools))
+                tool_by_key[entry.key] = entry.tool
+            yield json.dumps(_event(f"{leaf.number}.{entry.seq}", receipt.saga, entry, tool_by_key))
 
 
-def _event(uid: str, saga_id: str, entry: Entry, tools: dict[str, str]) -> JsonObject:
+def _event(uid: str, saga_id: str, entry: Entry, tool_by_key: dict[str, str]) -> JsonObject:
+    """Convert an entry to an OCSF event."""
     activity = _activity(entry)
-    kind, _, name = entry.actor.partition(":")
-    user_type = {"operator": _ADMIN, "customer": _USER, "user": _USER}.get(kind, _SYSTEM)
-    tool = entry.tool if isinstance(entry, VerdictEntry) else tools.get(getattr(entry, "key", ""), "")
+    # An actor is "operator:ada", or only a role, such as "janitor".
+    role, _, name = entry.actor.partition(":")
+    user_type = {"operator": _USER_ADMIN, "customer": _USER_REGULAR, "user": _USER_REGULAR}.get(role, _USER_SYSTEM)
+    step_key = getattr(entry, "key", "")
+    tool = entry.tool if isinstance(entry, VerdictEntry) else tool_by_key.get(step_key, "")
+
     return {
-        "category_uid": _APPLICATION,
-        "class_uid": _API_ACTIVITY,
+        "category_uid": _CATEGORY_APPLICATION,
+        "class_uid": _CLASS_API_ACTIVITY,
         "activity_id": activity,
         "activity_name": entry.kind,
-        "type_uid": _API_ACTIVITY * 100 + activity,
+        "type_uid": _CLASS_API_ACTIVITY * 100 + activity,
         "time": int(entry.time.timestamp() * 1000),
         "severity_id": _severity(entry),
-        "status_id": _FAILURE if _failed(entry) else _SUCCESS,
+        "status_id": _STATUS_FAILURE if _failed(entry) else _STATUS_SUCCESS,
         "metadata": {
             "version": VERSION,
             "uid": uid,
             "correlation_uid": saga_id,
             "product": {"name": "Countermand", "vendor_name": "Countermand"},
         },
-        "actor": {"user": {"name": name or kind, "type_id": user_type}},
+        "actor": {"user": {"name": name or role, "type_id": user_type}},
         "api": {"operation": f"{entry.kind} {tool}".strip()},
         "src_endpoint": {"svc_name": "countermand"},
         "resources": [{"uid": saga_id, "type": "saga"}],
@@ -145,11 +165,11 @@ def _event(uid: str, saga_id: str, entry: Entry, tools: dict[str, str]) -> JsonO
 def _activity(entry: Entry) -> int:
     match entry:
         case StepEntry():
-            return _READ if entry.effect is Effect.READ else _CREATE
+            return _ACTIVITY_READ if entry.effect is Effect.READ else _ACTIVITY_CREATE
         case UndoEntry():
-            return _DELETE
+            return _ACTIVITY_DELETE
         case _:
-            return _OTHER
+            return _ACTIVITY_OTHER
 
 
 def _failed(entry: Entry) -> bool:
@@ -170,7 +190,10 @@ def _failed(entry: Entry) -> bool:
 
 def _severity(entry: Entry) -> int:
     """High where an effect remains that should not, or receipts are lost; medium for other failures."""
-    remains = isinstance(entry, ResidualEntry | RestoreEntry) or (
-        isinstance(entry, CloseEntry) and entry.state is SagaState.NEEDS_ATTENTION
-    )
-    return _HIGH if remains else _MEDIUM if _failed(entry) else _INFORMATIONAL
+    if isinstance(entry, ResidualEntry | RestoreEntry):
+        return _SEVERITY_HIGH
+    if isinstance(entry, CloseEntry) and entry.state is SagaState.NEEDS_ATTENTION:
+        return _SEVERITY_HIGH
+    if _failed(entry):
+        return _SEVERITY_MEDIUM
+    return _SEVERITY_INFORMATIONAL

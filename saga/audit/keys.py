@@ -1,4 +1,8 @@
-"""Signing keys, and the keyring: which public key a verifier trusts for which part of the log."""
+"""Signing keys, and the keyring: which public key a verifier trusts for which part of the log.
+
+Each key is trusted for a range of leaves. Say that key B replaces key A when the log has 500 leaves. The keyring then
+trusts A for the leaves 0 to 499, and B from 500 on. Old receipts still verify, and a thief of A can't add new ones.
+"""
 
 import base64
 import hashlib
@@ -31,7 +35,8 @@ _DEVELOPMENT_NOTE = b"Countermand audit, development key: made by itself, guarde
 
 def key_id(public: bytes, *, development: bool = False) -> str:
     """A key's id, derived from its SHA-256 so that two keys never share one. The prefix marks a development key."""
-    return ("development-" if development else "ed25519-") + hashlib.sha256(public).hexdigest()[:16]
+    prefix = "development-" if development else "ed25519-"
+    return prefix + hashlib.sha256(public).hexdigest()[:16]
 
 
 class LocalSigner:
@@ -85,13 +90,20 @@ class Keyring(Frozen):
             AuditError: The key was retired: its new signatures would be indistinguishable from its old ones.
         """
         known = self.find(signer.key_id)
-        if known is not None and known.until is None:
-            return self
         if known is not None:
-            raise AuditError(f"{known.id} was retired at leaf {known.until}: sign with a new key")
-        kept = (key if key.until is not None else key.model_copy(update={"until": size}) for key in self.keys)
-        public = base64.b64encode(signer.public).decode()
-        return Keyring(keys=(*kept, TrustedKey(id=signer.key_id, public=public, since=size)))
+            if known.until is not None:
+                raise AuditError(f"{known.id} was retired at leaf {known.until}: sign with a new key")
+            return self
+
+        retired: list[TrustedKey] = []
+        for key in self.keys:
+            until = size if key.until is None else key.until
+            retired.append(key.model_copy(update={"until": until}))
+        return Keyring(keys=(*retired, _trusted_key_of(signer, since=size)))
+
+
+def _trusted_key_of(signer: Signer, *, since: int) -> TrustedKey:
+    return TrustedKey(id=signer.key_id, public=base64.b64encode(signer.public).decode(), since=since)
 
 
 def load_signer(folder: Path, environment: Mapping[str, str] = os.environ) -> LocalSigner:
@@ -111,6 +123,7 @@ def load_signer(folder: Path, environment: Mapping[str, str] = os.environ) -> Lo
                 f"or save that as {path}"
             )
         pem = path.read_bytes()
+
     try:
         private = load_pem_private_key(pem, password=None)
     except (ValueError, TypeError) as error:
@@ -142,7 +155,10 @@ def create_development_key(folder: Path, size: int = 0) -> LocalSigner:
 
 def trust(path: Path, signer: Signer, size: int) -> Keyring:
     """Update the keyring at ``path`` so that only ``signer`` may sign from leaf ``size`` on."""
-    keyring = (read_keyring(path) if path.exists() else Keyring()).rotated_to(signer, size)
+    previous = read_keyring(path) if path.exists() else Keyring()
+    keyring = previous.rotated_to(signer, size)
+
+    # Write and then rename, so that a reader never sees half a file.
     fresh = path.with_suffix(".new")
     fresh.write_text(keyring.model_dump_json(indent=2) + "\n")
     fresh.replace(path)
@@ -150,11 +166,14 @@ def trust(path: Path, signer: Signer, size: int) -> Keyring:
 
 
 def trusted_keys(path: Path | None, signer: Signer | None) -> Keyring:
-    """The keyring at ``path``, if there is one, and the key with which this process signs, if it has one."""
+    """Return the keyring at ``path``, if there is one, plus this process's signing key if the keyring lacks it.
+
+    So a process can read the records that it has signed, even before ``countermand audit trust`` has been run.
+    """
     keyring = read_keyring(path) if path and path.exists() else Keyring()
     if signer is None or keyring.find(signer.key_id):
         return keyring
-    return Keyring(keys=(*keyring.keys, *Keyring().rotated_to(signer, 0).keys))
+    return Keyring(keys=(*keyring.keys, _trusted_key_of(signer, since=0)))
 
 
 def read_keyring(path: Path) -> Keyring:

@@ -1,4 +1,11 @@
-"""Appends to the log: each append adds one receipt as a leaf and one signed head. Idempotent by saga and content."""
+"""Appends to the audit log. ``chain.py`` explains its receipts, leaves and heads.
+
+An append is one transaction, which adds a saga's entries, their receipt, the tree's new nodes and a signed head. The
+head is then published outside the database, where a later change of the database can't reach it.
+
+Appends run as Temporal activities, which are retried. So if the log already has these entries for this saga, an append
+returns their receipt and writes nothing.
+"""
 
 import logging
 import os
@@ -24,10 +31,10 @@ from countermand.saga.audit.chain import (
     leaf_hash,
     nodes_of,
     range_hash,
+    serialize_entry,
     sha256,
     sign_head,
     sign_receipt,
-    to_record,
 )
 from countermand.saga.audit.database import (
     LOG_SCHEMA,
@@ -74,14 +81,14 @@ _log = logging.getLogger(__name__)
 class Salts:
     """One random salt per saga, in a database given by path (SQLite) or SQLAlchemy URL.
 
-    If a forgotten saga is amended later, it gets a new salt; its earlier digests stay unprovable.
+    If a saga is amended after its salt was deleted, it gets a new salt; its earlier digests stay unprovable.
     """
 
     def __init__(self, where: str | Path, *, create: bool = True) -> None:
         self._engine = open_database(where, SALT_SCHEMA, create=create)
 
     def find(self, saga_id: str) -> bytes | None:
-        """The saga's salt; None if it has none or was forgotten."""
+        """The saga's salt; None if it never had one, or if that was deleted."""
         with self._engine.connect() as connection:
             return connection.scalar(_SALT, {"saga": saga_id})
 
@@ -97,9 +104,9 @@ class Salts:
     def forget(self, saga_id: str) -> bool:
         """Delete the saga's salt. Returns whether it had one."""
         with writing(self._engine) as connection:
-            deleted = connection.execute(delete(SaltRow).where(SaltRow.saga == saga_id)).rowcount > 0
+            deleted_rows = connection.execute(delete(SaltRow).where(SaltRow.saga == saga_id)).rowcount
         truncate_journal(self._engine)
-        return deleted
+        return deleted_rows > 0
 
     def close(self) -> None:
         """Close the connections."""
@@ -149,7 +156,7 @@ class AuditLog:
         self._heads = heads
         self._witness = witness
         # SQLite's own way to wait for another writer is to sleep and try again, for seconds if there are many.
-        self._turn = threading.Lock()
+        self._append_lock = threading.Lock()
 
     @classmethod
     def in_folder(
@@ -171,10 +178,10 @@ class AuditLog:
             record_retention: See above.
         """
         signer = load_signer(folder)
-        kept = Salts(salts or folder / SALTS_FILE)
+        salt_store = Salts(salts or folder / SALTS_FILE)
         return cls(
             database or folder / LOG_FILE,
-            salts=kept,
+            salts=salt_store,
             signer=signer,
             keyring=folder / KEYRING_FILE,
             heads=folder / HEADS_FILE,
@@ -187,7 +194,8 @@ class AuditLog:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
-        receipt, an amendment that refers to the previous one.
+        receipt, an amendment that refers to the previous one. ``record`` writes the saga's record in the same
+        transaction.
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
@@ -195,7 +203,7 @@ class AuditLog:
             AuditError: The database is unavailable, or a part of the log is missing.
         """
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
-        with self._turn:
+        with self._append_lock:
             written = self._write(batch, record)
             if self.watermarks and written.log_id and written.head:
                 self.watermarks.advance(written.log_id, written.head)
@@ -216,29 +224,35 @@ class AuditLog:
         """Write a saga's entries, unless the log has them."""
         saga_id = batch.saga_id
         salt = self._salts.get_or_create(saga_id)
-        records = [to_record(entry, salt) for entry in batch.entries]
-        digests = [sha256(body) for body in records]
+        bodies = [serialize_entry(entry, salt) for entry in batch.entries]
+        digests = [sha256(body) for body in bodies]
         content = content_hash(digests)
+
         with writing(self.engine) as connection:
+            # A log that has lost receipts accepts only the entry that declares its restore.
             if self.watermarks is not None and saga_id != RESTORES:
                 self.watermarks.check(connection)
-            receipts = connection.execute(_RECEIPTS, {"saga": saga_id}).all()
-            for earlier in receipts:
+
+            earlier_receipts = connection.execute(_RECEIPTS, {"saga": saga_id}).all()
+            for earlier in earlier_receipts:
                 if earlier.content == content:
                     return _Written(Receipt.model_validate_json(earlier.body))
+
             now = datetime.now(UTC)
-            previous = sha256(receipts[-1].body.encode()) if receipts else None
-            leaf, n = connection.scalar(_SIZE) or 0, len(receipts) + 1
+            leaf = connection.scalar(_SIZE) or 0
+            n = len(earlier_receipts) + 1
+            previous = sha256(earlier_receipts[-1].body.encode()) if earlier_receipts else None
+            # The record is written first, because the receipt signs its seal.
             seal = record(connection, leaf) if record else None
             receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seal)
-            body = canonical_json(receipt)
-            row = {"leaf": leaf, "saga": saga_id, "n": receipt.n, "content": content, "body": body.decode()}
+
+            receipt_body = canonical_json(receipt)
+            row = {"leaf": leaf, "saga": saga_id, "n": n, "content": content, "body": receipt_body.decode()}
             connection.execute(insert(ReceiptRow), row)
-            connection.execute(
-                insert(EntryRow),
-                [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
-            )
-            head = self._add_leaf(connection, leaf, leaf_hash(body), now)
+            entry_rows = [{"leaf": leaf, "seq": seq, "body": body.decode()} for seq, body in enumerate(bodies, start=1)]
+            connection.execute(insert(EntryRow), entry_rows)
+
+            head = self._add_leaf(connection, leaf, leaf_hash(receipt_body), now)
             log_id = self.watermarks.identify(connection) if self.watermarks else None
             return _Written(receipt, head, log_id)
 
@@ -249,12 +263,15 @@ class AuditLog:
             show_to_witness(self._witness, head)
 
     def _add_leaf(self, connection: Connection, leaf: int, hashed: bytes, now: datetime) -> TreeHead:
+        """Add a leaf to the stored tree, and sign and store the tree's new head."""
+        # The subtrees that make up the old tree are all that the new nodes and the new root are computed from.
         stored = fetch_nodes(connection, nodes_of((0, leaf)))
         new = dict(completed_by(leaf, hashed, stored))
         connection.execute(
             insert(NodeRow),
             [{"level": level, "index": index, "hash": value} for (level, index), value in new.items()],
         )
+
         root = range_hash((0, leaf + 1), lambda node: new[node] if node in new else stored(node))
         head = sign_head(leaf + 1, root, time=now, signer=self._signer)
         connection.execute(insert(HeadRow), {"size": head.size, "body": canonical_json(head).decode()})

@@ -1,12 +1,22 @@
-"""Verifies a log offline, against trusted keys, published heads and the sagas that Temporal lists."""
+"""Verifies a log offline, against trusted keys, published heads and the sagas that Temporal lists.
+
+Nothing in the database is believed. The verifier checks each leaf (``checks.py``), and builds the Merkle tree again
+from the receipts. It then compares that tree with three things:
+
+- the log's own signed heads, which reveal a receipt that was changed or deleted;
+- the stored nodes, from which proofs are made;
+- the heads that were published elsewhere. If the log has 100 receipts and a head of size 120 was published, the last 20
+  were deleted together with their heads, or a backup was restored.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from pydantic import ValidationError
 
-from countermand.saga.audit.chain import EMPTY_ROOT, Receipt, Tree, TreeHead, leaf_hash, sha256
+from countermand.saga.audit.chain import EMPTY_ROOT, Node, Receipt, Tree, TreeHead, leaf_hash, sha256
 from countermand.saga.audit.checks import (
+    CheckedLeaf,
     Finding,
     FindingKind,
     Verification,
@@ -28,23 +38,28 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
     A log that was truncated together with its own heads, or restored from a backup, is a valid shorter log. Only
     published heads reveal it. The gap of a declared restore is a warning.
     """
-    known = tuple(published)
-    check = _Check(reader, keyring)
+    published_heads = tuple(published)
+    verifier = _Verifier(reader, keyring)
     for leaf in reader.leaves():
-        check.leaf(leaf)
-    check.heads()
-    check.nodes()
-    binding, gaps = sort_heads(known, check.roots, check.restores)
-    check.published(binding)
-    check.findings += check_records(reader.connection, keyring)
+        verifier.add_leaf(leaf)
+    verifier.check_own_heads()
+    verifier.check_stored_nodes()
+    binding, gaps = sort_heads(published_heads, verifier.signed_roots, verifier.restores)
+    verifier.check_published_heads(binding)
+    verifier.findings += check_records(reader.connection, keyring)
+
+    size = verifier.tree.size
+    warnings = list(gaps)
+    if not published_heads:
+        warnings.append(_without_heads(size))
     return Verification(
-        receipts=check.receipts,
-        size=check.tree.size,
-        root=check.tree.root(check.tree.size).hex(),
-        development_keys=tuple(sorted(key for key in check.keys if key.startswith("development-"))),
-        findings=tuple(check.findings),
-        closed={saga: frozenset(states) for saga, states in check.closed.items()},
-        warnings=(*gaps, *(() if known else [_without_heads(check.tree.size)])),
+        receipts=verifier.receipts,
+        size=size,
+        root=verifier.tree.root(size).hex(),
+        development_keys=tuple(sorted(key for key in verifier.keys if key.startswith("development-"))),
+        findings=tuple(verifier.findings),
+        closed={saga: frozenset(states) for saga, states in verifier.closed.items()},
+        warnings=tuple(warnings),
     )
 
 
@@ -60,7 +75,8 @@ def reconcile(closed: Mapping[str, frozenset[str]], sagas: Iterable[tuple[str, S
             message = f"the saga is {state} in Temporal and missing from the log"
             findings.append(Finding(kind=FindingKind.ABSENT_FROM_LOG, message=message, saga=saga))
         elif state.value not in states:
-            message = f"the saga is {state} in Temporal, but {' then '.join(sorted(states)) or 'not closed'} in the log"
+            logged = " then ".join(sorted(states)) or "not closed"
+            message = f"the saga is {state} in Temporal, but {logged} in the log"
             findings.append(Finding(kind=FindingKind.STATE_DIFFERS, message=message, saga=saga))
     return findings
 
@@ -71,140 +87,185 @@ def _without_heads(size: int) -> str:
     return "without published heads, it is unknown whether newer receipts were deleted, or the whole log was replaced"
 
 
-class _Check:
-    """One pass over a log."""
+class _LastReceipt(NamedTuple):
+    """The number and the hash of a saga's last receipt so far, to which its next receipt must refer."""
+
+    n: int = 0
+    hash: str | None = None
+
+
+class _Verifier:
+    """One pass over a log: ``add_leaf`` for all leaves in order, and then the ``check_`` methods in their order.
+
+    Attributes:
+        tree: The Merkle tree, as built again from the receipts.
+        signed_roots: By size, the roots of the log's own heads whose signatures are valid.
+        restores: By leaf, the entries that declare a restore.
+        receipts: The number of receipts that were found.
+        keys: The ids of the keys that have signed them.
+        closed: By saga, the states in which it has closed.
+        findings: The defects so far.
+    """
 
     def __init__(self, reader: LogReader, keyring: Keyring) -> None:
         self._reader = reader
         self._keyring = keyring
         self._max_leaves = reader.max_leaves()
-        self._latest: dict[str, tuple[int, str]] = {}
-        self.roots: dict[int, str] = {}
-        self.restores: dict[int, RestoreEntry] = {}
+        self._last_receipts: dict[str, _LastReceipt] = {}
         self.tree = Tree()
+        self.signed_roots: dict[int, str] = {}
+        self.restores: dict[int, RestoreEntry] = {}
         self.receipts = 0
         self.keys: set[str] = set()
-        self.findings: list[Finding] = []
         self.closed: dict[str, set[str]] = {}
+        self.findings: list[Finding] = []
 
-    def leaf(self, leaf: Leaf) -> None:
-        """Check a leaf. Call it for all leaves in order."""
-        orphaned = leaf.receipt is None and self._reader.node((0, leaf.number)) is None
-        if orphaned or not 0 <= leaf.number < self._max_leaves:
+    def add_leaf(self, leaf: Leaf) -> None:
+        """Check a leaf and add it to the tree, after any leaves before it that are missing."""
+        if self._is_foreign(leaf):
+            saga = leaf.receipt.saga if leaf.receipt else None
+            n = leaf.receipt.n if leaf.receipt else None
             message = "the row is not a leaf of this log: it was inserted"
-            saga, n = (leaf.receipt.saga, leaf.receipt.n) if leaf.receipt else (None, None)
             self._report(FindingKind.RECEIPT_BROKEN, message, saga=saga, receipt=n, leaf=leaf.number)
             return
-        while self.tree.size < leaf.number:
-            self._missing(self.tree.size)
-        if leaf.receipt is None:
-            self._missing(leaf.number)
-            return
-        self.receipts += 1
-        self.tree.append(leaf_hash(leaf.receipt.body.encode()))
-        checked, leaf_findings = check_leaf(leaf.receipt, leaf.records, leaf.number, self._keyring)
-        self.findings += leaf_findings
-        if checked is None:
-            return
-        receipt = checked.receipt
-        self.keys.add(receipt.key)
-        self._in_sequence(receipt, leaf.number, sha256(leaf.receipt.body.encode()))
-        if checked.entries and isinstance(restore := checked.entries[0], RestoreEntry):
-            self.restores[leaf.number] = restore
-        states = self.closed.setdefault(receipt.saga, set())
-        states |= {entry.state.value for entry in checked.entries if isinstance(entry, CloseEntry)}
 
-    def heads(self) -> None:
-        """Check the log's own heads: one per size, each with the root of the leaves up to that size."""
-        held = self.tree.size
-        present: set[int] = set()
-        consistent = True
+        while self.tree.size < leaf.number:
+            self._add_missing_leaf(self.tree.size)
+        if leaf.receipt is None:
+            self._add_missing_leaf(leaf.number)
+            return
+
+        body = leaf.receipt.body.encode()
+        self.receipts += 1
+        self.tree.append(leaf_hash(body))
+        checked, leaf_findings = check_leaf(leaf.receipt, leaf.entry_rows, leaf.number, self._keyring)
+        self.findings += leaf_findings
+        if checked is not None:
+            self._check_follows_previous(checked.receipt, leaf.number, sha256(body))
+            self._note_content(checked, leaf.number)
+
+    def check_own_heads(self) -> None:
+        """Check the log's own heads: there must be one per size, with the root of the leaves up to that size."""
+        leaves = self.tree.size
+        stored_sizes: set[int] = set()
+        has_mismatch = False
         for size, body in self._reader.heads():
-            present.add(size)
-            head = self._readable(size, body)
+            stored_sizes.add(size)
+            head = self._authentic_head(size, body)
             if head is None:
                 continue
-            fault = signature_fault(head, size - 1, self._keyring)
-            if fault:
-                self._report(*fault, size=size)
-                continue
-            self.roots[size] = head.root
-            if consistent and size <= held and self.tree.root(size).hex() != head.root:
-                consistent = False
+            self.signed_roots[size] = head.root
+            # A changed receipt changes all later roots, so only the first mismatch says where it is.
+            if not has_mismatch and size <= leaves and not self._matches_tree(head):
+                has_mismatch = True
                 message = "the head does not match the receipts before it: one of them was changed"
                 self._report(FindingKind.HEAD_MISMATCH, message, size=size)
-        signed = max(self.roots, default=0)
-        if signed > held:
-            message = f"the log has {held} receipts but signed {signed}: the last {signed - held} were deleted"
-            self._report(FindingKind.CUT_OFF, message, leaf=held)
-        missing = [size for size in range(1, held + 1) if size not in present]
+
+        signed = max(self.signed_roots, default=0)
+        if signed > leaves:
+            message = f"the log has {leaves} receipts but signed {signed}: the last {signed - leaves} were deleted"
+            self._report(FindingKind.CUT_OFF, message, leaf=leaves)
+
+        missing = [size for size in range(1, leaves + 1) if size not in stored_sizes]
         if missing:
-            message = f"{len(missing)} of the {held} heads that this log signed are missing, starting with this one"
+            message = f"{len(missing)} of the {leaves} heads that this log signed are missing, starting with this one"
             self._report(FindingKind.HEAD_MISSING, message, size=missing[0])
 
-    def nodes(self) -> None:
+    def check_stored_nodes(self) -> None:
         """Compare the stored tree nodes, which proofs are computed from, with the receipts."""
-        wrong: list[tuple[int, int]] = []
+        wrong: list[Node] = []
         count = 0
         for level, index, value in self._reader.nodes():
             count += 1
-            exists = level >= 0 and 0 <= index < self.tree.size >> level
-            if not exists or self.tree.node((level, index)) != value:
+            # A level has half as many complete subtrees as the level below.
+            is_in_tree = level >= 0 and 0 <= index < (self.tree.size >> level)
+            if not is_in_tree or self.tree.node((level, index)) != value:
                 wrong.append((level, index))
+
         if wrong:
             level, index = min(wrong)
+            its_first_leaf = index << level
             message = f"{len(wrong)} stored tree nodes do not match the receipts, first: (level, index) {min(wrong)}"
-            self._report(FindingKind.TREE_EDITED, message, leaf=index << level)
+            self._report(FindingKind.TREE_EDITED, message, leaf=its_first_leaf)
         elif count < self.tree.nodes:
             self._report(FindingKind.TREE_EDITED, f"{self.tree.nodes - count} nodes are missing from the stored tree")
 
-    def published(self, heads: Iterable[TreeHead]) -> None:
-        """Compare the log with published heads."""
-        held = self.tree.size
-        roots: dict[int, str] = {}
-        newest: TreeHead | None = None
+    def check_published_heads(self, heads: Iterable[TreeHead]) -> None:
+        """Compare the log with published heads. Reports the earliest fork, and the largest head past its end."""
+        leaves = self.tree.size
+        published_roots: dict[int, str] = {}
         forks: list[TreeHead] = []
+        beyond_end: list[TreeHead] = []
         for head in heads:
-            own = self.roots.get(head.size)
-            fault = None if head.root == own else signature_fault(head, head.size - 1, self._keyring)
+            # A root that the log has signed itself was checked with the log's own heads.
+            is_in_log = head.root == self.signed_roots.get(head.size)
+            fault = None if is_in_log else signature_fault(head, head.size - 1, self._keyring)
             if fault:
-                self._report(fault[0], f"published head: {fault[1]}", size=head.size)
-            elif roots.setdefault(head.size, head.root) != head.root:
-                forks.append(head)
-            elif head.root == own:
+                self._report(fault.kind, f"published head: {fault.message}", size=head.size)
                 continue
-            elif head.size <= held:
-                if self.tree.root(head.size).hex() != head.root:
-                    forks.append(head)
-            elif newest is None or head.size > newest.size:
-                newest = head
+
+            first_root_of_size = published_roots.setdefault(head.size, head.root)
+            if head.root != first_root_of_size:
+                # Two different trees of one size were published.
+                forks.append(head)
+            elif is_in_log:
+                continue
+            elif head.size > leaves:
+                beyond_end.append(head)
+            elif not self._matches_tree(head):
+                forks.append(head)
+
         if forks:
             first = min(forks, key=lambda head: head.size)
             message = f"a different head was published on {first.time:%Y-%m-%d %H:%M}: it forked or was rewritten"
             self._report(FindingKind.FORK, message, size=first.size)
-        if newest:
+        if beyond_end:
+            newest = max(beyond_end, key=lambda head: head.size)
             message = (
-                f"the log has {held} receipts, but {newest.size} were published on {newest.time:%Y-%m-%d %H:%M}: "
-                f"the last {newest.size - held} were deleted, or an older backup was restored"
+                f"the log has {leaves} receipts, but {newest.size} were published on {newest.time:%Y-%m-%d %H:%M}: "
+                f"the last {newest.size - leaves} were deleted, or an older backup was restored"
             )
-            self._report(FindingKind.ROLLED_BACK, message, leaf=held)
+            self._report(FindingKind.ROLLED_BACK, message, leaf=leaves)
 
-    def _in_sequence(self, receipt: Receipt, leaf: int, body_hash: str) -> None:
-        n, previous = self._latest.get(receipt.saga, (0, None))
-        self._latest[receipt.saga] = receipt.n, body_hash
-        if receipt.n > n + 1:
-            message = f"receipts {n + 1} to {receipt.n - 1} of the saga are missing"
-            self._report(FindingKind.RECEIPT_MISSING, message, saga=receipt.saga, receipt=n + 1)
-        elif (receipt.n, receipt.previous) != (n + 1, previous):
-            message = "the receipt does not follow the saga's previous receipt"
-            self._report(FindingKind.RECEIPT_BROKEN, message, saga=receipt.saga, receipt=receipt.n, leaf=leaf)
+    def _is_foreign(self, leaf: Leaf) -> bool:
+        """Whether a leaf's rows were inserted by someone else: the log can't have had a leaf with that number.
 
-    def _missing(self, leaf: int) -> None:
+        Taking such a number at its word would report every number before it as a deleted receipt.
+        """
+        has_only_entries = leaf.receipt is None and self._reader.node((0, leaf.number)) is None
+        return has_only_entries or not 0 <= leaf.number < self._max_leaves
+
+    def _add_missing_leaf(self, leaf: int) -> None:
         # Use the stored hash in place of the receipt's, so that intact heads and nodes are not reported as well.
         self.tree.append(self._reader.node((0, leaf)) or EMPTY_ROOT)
         self._report(FindingKind.RECEIPT_MISSING, "the receipt of this leaf is missing: it was deleted", leaf=leaf)
 
-    def _readable(self, size: int, body: str) -> TreeHead | None:
+    def _check_follows_previous(self, receipt: Receipt, leaf: int, body_hash: str) -> None:
+        """Check that a receipt has the next number in its saga, and names the hash of that saga's last receipt."""
+        last = self._last_receipts.get(receipt.saga, _LastReceipt())
+        self._last_receipts[receipt.saga] = _LastReceipt(receipt.n, body_hash)
+
+        expected_n = last.n + 1
+        if receipt.n > expected_n:
+            message = f"receipts {expected_n} to {receipt.n - 1} of the saga are missing"
+            self._report(FindingKind.RECEIPT_MISSING, message, saga=receipt.saga, receipt=expected_n)
+        elif receipt.n != expected_n or receipt.previous != last.hash:
+            message = "the receipt does not follow the saga's previous receipt"
+            self._report(FindingKind.RECEIPT_BROKEN, message, saga=receipt.saga, receipt=receipt.n, leaf=leaf)
+
+    def _note_content(self, checked: CheckedLeaf, leaf: int) -> None:
+        """Keep what later checks and the result need of a leaf: its key, a declared restore, and its saga's closes."""
+        self.keys.add(checked.receipt.key)
+
+        first_entry = checked.entries[0] if checked.entries else None
+        if isinstance(first_entry, RestoreEntry):
+            self.restores[leaf] = first_entry
+
+        states = self.closed.setdefault(checked.receipt.saga, set())
+        states.update(entry.state.value for entry in checked.entries if isinstance(entry, CloseEntry))
+
+    def _authentic_head(self, size: int, body: str) -> TreeHead | None:
+        """Parse one of the log's own heads and check its signature. If either fails, report that and return None."""
         try:
             head = TreeHead.model_validate_json(body)
         except ValidationError:
@@ -212,7 +273,15 @@ class _Check:
         if head is None or head.size != size:
             self._report(FindingKind.HEAD_MISMATCH, "the head is unreadable or of another size", size=size)
             return None
+
+        # The head of a size is signed together with the last leaf that it covers.
+        if fault := signature_fault(head, size - 1, self._keyring):
+            self._report(fault.kind, fault.message, size=size)
+            return None
         return head
+
+    def _matches_tree(self, head: TreeHead) -> bool:
+        return self.tree.root(head.size).hex() == head.root
 
     def _report(
         self,
@@ -242,6 +311,10 @@ def sort_heads(
 ) -> SortedHeads:
     """Separate the published heads that the log must match from those that a declared restore explains.
 
+    Say that a log of 120 receipts is restored from a backup with 100. The entry that declares this becomes leaf 100.
+    The heads of sizes 101 to 120 that were published before then cover lost receipts, and are excused. Once a head
+    of the restored log that includes leaf 100 has been published, that restore excuses no later head.
+
     Args:
         published: The heads, in the order of their publication, which does not depend on any clock.
         roots: The roots of the log's own heads, by size.
@@ -249,16 +322,24 @@ def sort_heads(
     """
     binding: list[TreeHead] = []
     lost: dict[int, list[TreeHead]] = {leaf: [] for leaf in restores}
-    still_to_come = sorted(restores)
+    # The restores that, as far as the heads have been read, have not happened yet.
+    upcoming = sorted(restores)
     for head in published:
-        if roots.get(head.size) == head.root:
-            still_to_come = [leaf for leaf in still_to_come if leaf >= head.size]
-        leaf = next((leaf for leaf in still_to_come if leaf < head.size and head.time < restores[leaf].time), None)
-        (binding if leaf is None else lost[leaf]).append(head)
-    return SortedHeads(binding, [_gap(leaf, restores[leaf], heads) for leaf, heads in lost.items()])
+        is_in_log = roots.get(head.size) == head.root
+        if is_in_log:
+            upcoming = [leaf for leaf in upcoming if leaf >= head.size]
+
+        excusing = [leaf for leaf in upcoming if head.size > leaf and head.time < restores[leaf].time]
+        if excusing:
+            lost[excusing[0]].append(head)
+        else:
+            binding.append(head)
+
+    gaps = [_describe_gap(leaf, restores[leaf], heads) for leaf, heads in lost.items()]
+    return SortedHeads(binding, gaps)
 
 
-def _gap(leaf: int, restore: RestoreEntry, lost: list[TreeHead]) -> str:
+def _describe_gap(leaf: int, restore: RestoreEntry, lost: list[TreeHead]) -> str:
     declared = f"on {restore.time:%Y-%m-%d %H:%M}, {restore.actor} declared a restore of the first {leaf} receipts"
     if not lost:
         return f"{declared}; no published head shows how many later ones are lost"
@@ -269,10 +350,11 @@ def _gap(leaf: int, restore: RestoreEntry, lost: list[TreeHead]) -> str:
 def unexplained_heads(reader: LogReader, published: Iterable[TreeHead]) -> list[TreeHead]:
     """The published heads that the log lacks without a declared restore. It checks no signature: ``verify`` does."""
     roots = {size: TreeHead.model_validate_json(body).root for size, body in reader.heads()}
-    restores = {
-        leaf.number: entry
-        for leaf in reader.leaves_of(RESTORES)
-        for entry in read_leaf(leaf).entries
-        if isinstance(entry, RestoreEntry)
-    }
-    return [head for head in sort_heads(published, roots, restores).binding if roots.get(head.size) != head.root]
+    restores: dict[int, RestoreEntry] = {}
+    for leaf in reader.leaves_of(RESTORES):
+        for entry in read_leaf(leaf).entries:
+            if isinstance(entry, RestoreEntry):
+                restores[leaf.number] = entry
+
+    binding = sort_heads(published, roots, restores).binding
+    return [head for head in binding if roots.get(head.size) != head.root]

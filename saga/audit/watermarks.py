@@ -79,12 +79,17 @@ class Watermarks:
         """
         watermarks = self._read()
         log = self.identify(connection)
-        own = [head for marked, head in watermarks.items() if log.may_be(marked)]
+        own = [head for log_id, head in watermarks.items() if log.may_be(log_id)]
         if not own:
+            # This machine has never written to this log.
             return
+
         watermark = max(own, key=lambda head: head.time)
-        if connection.scalar(_HEAD, {"size": watermark.size}) == canonical_json(watermark).decode():
+        stored_head = connection.scalar(_HEAD, {"size": watermark.size})
+        if stored_head == canonical_json(watermark).decode():
             return
+
+        # The log has lost that head. Only a restore that was declared after the head was signed explains this.
         restore = connection.scalar(_LAST_RESTORE)
         if restore is None or Receipt.model_validate_json(restore).time < watermark.time:
             raise LogBehind(watermark.time)

@@ -1,4 +1,4 @@
-"""The line that stands for a saga in a list, and the filters by which sagas are searched.
+"""The line that describes a saga in a list, and the filters by which sagas are searched.
 
 A saga that called ``book_hotel(city="Oslo")`` and got the booking id ``bk_7`` has the summary "Book hotel: Oslo". An
 operator can find it by the tool or by the id, because each becomes a *search term*: a hash of "tool book_hotel" or of

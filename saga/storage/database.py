@@ -1,4 +1,9 @@
-"""Connections to Countermand's SQL databases, SQLite or PostgreSQL, which allow one writer at a time."""
+"""Connections to Countermand's SQL databases, on SQLite or PostgreSQL.
+
+Writers read before they write: an append to the audit log reads the log's size, and then adds the next leaf. Two such
+transactions at once would add the same leaf. So ``writing`` lets writers run only one at a time: by ``BEGIN IMMEDIATE``
+on SQLite, and by an advisory lock on PostgreSQL. ``reading`` sees one snapshot, and waits for no writer.
+"""
 
 import sqlite3
 import tempfile
@@ -17,6 +22,8 @@ from countermand.saga.model.masking import without_password
 from countermand.saga.storage.schema import Schema, SchemaMismatch
 
 _WRITE = "countermand_write"
+"""The execution option by which a write transaction tells ``_begin_sqlite`` what it is."""
+
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
 
 
@@ -27,30 +34,41 @@ def open_database(where: str | Path, schema: Schema, *, create: bool) -> Engine:
         AuditError: The URL is invalid, the file does not exist and ``create`` is false, the database is unreachable,
             or its tables have another version.
     """
-    text = str(where)
-    try:
-        url = make_url(text if "://" in text else f"sqlite:///{Path(text).absolute()}")
-    except ArgumentError as error:
-        raise AuditError("invalid database URL for the audit log: use a file path or postgresql+psycopg://…") from error
-    name = _shown(url)
-    sqlite = url.get_backend_name() == "sqlite"
-    if sqlite:
+    url = _url_of(where)
+    if url.get_backend_name() == "sqlite":
         _prepare_file(Path(url.database or ""), create=create)
+
+    name = _shown(url)
     try:
-        # An error that quotes a statement's parameters would carry a salt into the workflow's history.
-        engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30} if sqlite else {})
-        if sqlite:
-            event.listen(engine, "connect", _configure_sqlite)
-            event.listen(engine, "begin", _begin_sqlite)
+        engine = _create_engine(url)
     except ImportError as error:
         raise AuditError(f"{name}: the database driver is missing: {install_command('postgres')}") from error
     except SQLAlchemyError as error:
         raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
+
     try:
         _open_tables(engine, schema, create=create)
     except (SQLAlchemyError, SchemaMismatch) as error:
         engine.dispose()
         raise AuditError(f"{name}: cannot be opened: {_first_line(error)}") from error
+    return engine
+
+
+def _url_of(where: str | Path) -> URL:
+    text = str(where)
+    try:
+        return make_url(text if "://" in text else f"sqlite:///{Path(text).absolute()}")
+    except ArgumentError as error:
+        raise AuditError("invalid database URL for the audit log: use a file path or postgresql+psycopg://…") from error
+
+
+def _create_engine(url: URL) -> Engine:
+    is_sqlite = url.get_backend_name() == "sqlite"
+    # Hide parameters: an error that quotes those of a statement would carry a salt into the workflow's history.
+    engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30} if is_sqlite else {})
+    if is_sqlite:
+        event.listen(engine, "connect", _configure_sqlite)
+        event.listen(engine, "begin", _begin_sqlite)
     return engine
 
 
@@ -117,25 +135,29 @@ def _first_line(error: Exception) -> str:
 
 
 def _prepare_file(path: Path, *, create: bool) -> None:
+    """Create a missing SQLite file, private and in WAL mode. Several workers may do this at the same time."""
     if path.exists():
         return
     if not create:
         raise AuditError(f"{path} does not exist: give the path of the audit database, or run a saga first")
     make_private_folder(path.parent)
-    # Switch to WAL before the file has its final name: two workers switching one file don't wait, one fails.
+    # Switch to WAL before the file has its final name. If two workers switch one file, one fails instead of waiting.
     with tempfile.TemporaryDirectory(dir=path.parent) as folder:
         fresh = Path(folder) / path.name
         fresh.touch(mode=0o600)
         with closing(sqlite3.connect(fresh)) as connection:
             connection.execute("PRAGMA journal_mode=WAL")
+        # Unlike a rename, a link does not replace the file of a worker that was faster.
         with suppress(FileExistsError):
             path.hardlink_to(fresh)
 
 
 def _configure_sqlite(connection: sqlite3.Connection, _entry: ConnectionPoolEntry) -> None:
-    connection.isolation_level = None  # the driver's own BEGIN comes too late to be IMMEDIATE
+    # ``_begin_sqlite`` begins transactions instead of the driver, which would do so only at their first write.
+    connection.isolation_level = None
     # A receipt that was returned must survive a power failure: its loss would look like tampering.
     connection.execute("PRAGMA synchronous=FULL")
+    # Overwrite deleted content, so that an erased salt or record is gone from the file.
     connection.execute("PRAGMA secure_delete=ON")
 
 

@@ -120,7 +120,7 @@ class Envelope:
 
     def seal(self, plain: bytes, place: Place) -> bytes:
         """Return the stored form of a value."""
-        packed = _ZLIB + zlib.compress(plain, 1) if len(plain) > self.compress_above else _PLAIN + plain
+        packed = self._pack(plain)
         data_key = os.urandom(_DATA_KEY_BYTES)
         content = AESGCM(data_key).encrypt(_NONCE, packed, _associated_data(place))
         return self._wrap(data_key) + content
@@ -143,6 +143,7 @@ class Envelope:
         return self._wrap(self._unwrap(parts)) + parts.content
 
     def _wrap(self, data_key: bytes) -> bytes:
+        """Return all that precedes a value's content. A copy of the header is encrypted too, to authenticate it."""
         header = self.header
         wrapped = header + data_key
         if self.cipher is not None:
@@ -150,6 +151,7 @@ class Envelope:
         return header + len(wrapped).to_bytes(_LENGTH_BYTES) + wrapped
 
     def _unwrap(self, parts: _Parts) -> bytes:
+        """Return a value's data key, and check that the header in plain text equals its encrypted copy."""
         is_plain = parts.header == _header_of(NO_KEY)
         unwrapped = self._accepted_without_key(parts) if is_plain else self._decrypted(parts)
         header = unwrapped[:HEADER_BYTES]
@@ -159,6 +161,7 @@ class Envelope:
         return data_key
 
     def _accepted_without_key(self, parts: _Parts) -> bytes:
+        """Return an unencrypted data key. A process with a payload key refuses it, since anyone could have made it."""
         if self.cipher is not None and not self.accept_plain:
             raise Undecodable(
                 "a stored value is not encrypted, so it is not used: if it is from before the key was set, set "
@@ -175,6 +178,12 @@ class Envelope:
         except Exception as error:
             # A custom cipher may raise anything.
             raise Undecodable(f"{needs_key}; if it is there, the value was changed") from error
+
+    def _pack(self, plain: bytes) -> bytes:
+        """Compress a large value, and prefix any value with a byte that says whether it is compressed."""
+        if len(plain) > self.compress_above:
+            return _ZLIB + zlib.compress(plain, 1)
+        return _PLAIN + plain
 
     def _unpack(self, packed: bytes) -> bytes:
         marker = packed[:1]

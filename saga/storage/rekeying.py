@@ -53,6 +53,7 @@ class SealedColumns:
                 with writing(self.engine, exclusive=False) as connection:
                     batch = _rekey_rows(column, rows[first : first + _AT_ONCE], envelope, connection)
                 yield batch
+        # SQLite's write-ahead log still has the values as they were under the old key.
         truncate_journal(self.engine)
 
 
@@ -61,12 +62,14 @@ def _header_in(column: Column) -> ColumnElement[bytes]:
 
 
 def _rekey_rows(column: Column, rows: Sequence[RowMapping], envelope: Envelope, connection: Connection) -> Rekeyed:
+    """Give a column's values the current key, in the rows with these primary keys."""
     values = 0
     unreadable = 0
     for primary_key in rows:
-        # Locked, or a worker's newer value could be replaced by this one.
+        # Lock the row. Otherwise a worker could write a newer value meanwhile, which this update would overwrite.
         stored = connection.scalar(select(column).filter_by(**primary_key).with_for_update())
         if stored is None:
+            # The row was deleted after it was listed.
             continue
         try:
             rekeyed = envelope.rekey(stored)

@@ -35,7 +35,7 @@ class Schema:
         self.tables = tables
         self.version = version
         self._migrations = migrations / name
-        # As Alembic creates it.
+        # The same table that Alembic would create, so that Alembic can continue from its version.
         number = Column("version_num", String(32), primary_key=True)
         self.version_table = Table(f"countermand_{name}_version", tables, number)
 
@@ -43,8 +43,9 @@ class Schema:
         """Create the tables, or migrate them. Call it in a transaction. Raises ``SchemaMismatch``."""
         stored = self._stored_version(connection)
         if stored is None:
-            # Without the migrations, since Alembic takes longer to import than a short script runs. The version is
-            # first, because on MySQL another process sees each table at once.
+            # A new database skips the migrations, since Alembic takes longer to import than a short script runs.
+            # Write the version first. On MySQL, other processes see each table at once, and tables without a version
+            # would look like those of an old release.
             self.version_table.create(connection, checkfirst=True)
             connection.execute(insert(self.version_table).values(version_num=str(self.version)))
         elif stored < self.version:
@@ -75,13 +76,14 @@ class Schema:
     def _stored_version(self, connection: Connection) -> int | None:
         """The version in the database; None if it has no tables. Raises ``SchemaMismatch`` if no migration helps."""
         existing = self.tables.tables.keys() & set(inspect(connection).get_table_names())
-        if self.version_table.name not in existing:
-            if existing:
-                raise SchemaMismatch(
-                    f"its table {min(existing)} is from before Countermand 0.4, and can't be migrated: let that "
-                    "version finish its sagas, and then use a new database, or move the state folder away"
-                )
+        if not existing:
             return None
+        if self.version_table.name not in existing:
+            raise SchemaMismatch(
+                f"its table {min(existing)} is from before Countermand 0.4, and can't be migrated: let that "
+                "version finish its sagas, and then use a new database, or move the state folder away"
+            )
+
         stored: str | None = connection.scalar(select(self.version_table))
         if stored is None:
             return None
