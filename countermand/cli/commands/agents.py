@@ -34,8 +34,12 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     """
     sagas, chosen, _ = choose_graph(graph, team)
     wrapping = wrapping_of(chosen)
-    policy = (wrapping and wrapping.options.policy) or Policy()
-    budgets = (wrapping and wrapping.options.budgets) or ModelBudgets()
+    policy = Policy()
+    budgets = ModelBudgets()
+    if wrapping:
+        policy = wrapping.options.policy or policy
+        budgets = wrapping.options.budgets or budgets
+
     names = _tools_by_agent(chosen)
     declared = tools_in(chosen)
     guarantees = {name: guarantee_of(declared[name]) for name in sorted(declared)}
@@ -44,6 +48,7 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
         *_unchecked_ids(declared, [*sagas.tools.values(), *declared.values()]),
     ]
     diagram = chosen.get_graph().draw_mermaid(with_styles=False)
+
     if json_output:
         shown: JsonObject = {
             "agents": [{"name": agent, "tools": [*tools]} for agent, tools in names.items()],
@@ -55,8 +60,10 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
         }
         print_json(shown)
         return COMMITTED
+
     console = stdout()
     console.print(_table(names, policy.limits))
+    # Tools with the same guarantee share a line.
     for guarantee in dict.fromkeys(guarantees.values()):
         listed = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
         console.print(f"guarantee of {listed}\n  {guarantee}", soft_wrap=True)
@@ -67,7 +74,10 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
 
 
 def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
-    """An agent is a graph with a tool node: this one, or one that is its node."""
+    """Find the agents in a graph, with the names of their tools.
+
+    An agent is a graph that has a tool node: the graph itself, or a subgraph, which is named after its node (``name``).
+    """
     found: dict[str, list[str]] = {}
     for node_name, node in graph.nodes.items():
         if isinstance(node.bound, ToolNode):
@@ -85,14 +95,16 @@ def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: 
     if limits.bounds_purchases:
         return []
     priced = {name for name, tool in declared.items() if tool.price is not None and tool.paid_by is None}
-    return [
-        f"{agent} can call {tool}, which costs money, without a limit: set one for the agent, the tool or the saga"
-        for agent, tools in names.items()
-        for tool in tools
-        if tool in priced
-        and not limits.tools.get(tool, Limit()).is_set
-        and not limits.agents.get(agent, {}).get(tool, Limit()).is_set
-    ]
+
+    warnings: list[str] = []
+    for agent, tools in names.items():
+        limits_of_agent = limits.agents.get(agent, {})
+        for tool in tools:
+            is_limited = limits.tools.get(tool, Limit()).is_set or limits_of_agent.get(tool, Limit()).is_set
+            if tool in priced and not is_limited:
+                advice = "set one for the agent, the tool or the saga"
+                warnings.append(f"{agent} can call {tool}, which costs money, without a limit: {advice}")
+    return warnings
 
 
 def _unchecked_ids(declared: Mapping[str, AnyTool], known: Collection[AnyTool]) -> list[str]:
@@ -108,9 +120,8 @@ def _unchecked_ids(declared: Mapping[str, AnyTool], known: Collection[AnyTool]) 
 def _table(names: _ToolNames, limits: Limits) -> Table:
     table = Table("agent", "tools", "limits")
     for agent, tools in names.items():
-        own = [
-            f"{tool}: {_format_limit(limit)}" for tool, limit in limits.agents.get(agent, {}).items() if limit.is_set
-        ]
+        limits_of_agent = limits.agents.get(agent, {})
+        own = [f"{tool}: {_format_limit(limit)}" for tool, limit in limits_of_agent.items() if limit.is_set]
         table.add_row(agent, "\n".join(tools), "\n".join(own))
     return table
 
@@ -128,6 +139,9 @@ def _rules(policy: Policy, budgets: ModelBudgets) -> list[str]:
 
 
 def _format_limit(limit: Limit) -> str:
-    count = [] if limit.count is None else [counted(limit.count, "call")]
-    money = [] if limit.money is None else [str(limit.money)]
-    return ", ".join(count + money)
+    parts: list[str] = []
+    if limit.count is not None:
+        parts.append(counted(limit.count, "call"))
+    if limit.money is not None:
+        parts.append(str(limit.money))
+    return ", ".join(parts)

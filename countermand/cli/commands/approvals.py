@@ -71,6 +71,7 @@ async def refuse(
 async def _decide(
     approval: str, wanted: ApprovalStatus, *, by: str | None, reason: str, digest: str | None, json_output: bool
 ) -> int:
+    """Send a decision, and show the decision that holds. Fails if an earlier, different decision has come first."""
     who = checked_id("--by", by or getpass.getuser())
     signer = load_approver(Settings())
     async with temporal_client() as client:

@@ -62,6 +62,7 @@ def verify(
     Example: countermand audit verify --log audit.db --head audit-heads.jsonl --keys audit-keys.json
     """
     if against_temporal is None:
+        # Don't start embedded servers just for this, and don't compare Temporal with a log from elsewhere.
         settings = Settings()
         has_temporal = not settings.embedded or supervisor_pid(settings.state_folder) is not None
         against_temporal = has_temporal and log is None
@@ -174,7 +175,8 @@ def trust(
     signer = load_signer(folder)
     with read_log(_log(log)) as reader:
         head = reader.head()
-    first = since if since is not None else head.size if head else 0
+    next_leaf = head.size if head else 0
+    first = next_leaf if since is None else since
     trust_key(keys or folder / KEYRING_FILE, signer, first)
     if as_json:
         print_json({"trusted": signer.key_id, "since": first})
@@ -186,19 +188,28 @@ def trust(
 def check(
     log: str | None, *, heads: Path | None, keys: Path | None, temporal: Iterable[tuple[str, SagaState]] = ()
 ) -> Verification:
-    """Verify a log and compare it with closed sagas in Temporal. None: the log and the heads in the state folder."""
+    """Verify a log, and compare it with the closed sagas that Temporal knows.
+
+    Without ``log``, this checks the workers' log, by default against the heads that they publish in the state folder.
+    """
     folder = Settings().state_folder
     default_heads = folder / HEADS_FILE
-    if heads is None and log is None and default_heads.exists():
-        heads = default_heads
-    ring = read_keyring(keys or folder / KEYRING_FILE)
-    lost = heads is None and log is None
+    heads_are_missing = False
+    if heads is None and log is None:
+        if default_heads.exists():
+            heads = default_heads
+        else:
+            heads_are_missing = True
+
+    keyring = read_keyring(keys or folder / KEYRING_FILE)
     # Read the heads before the log: a writer appends before it publishes, so the log can't be behind these heads.
-    known = read_heads(heads) if heads else ()
+    published = read_heads(heads) if heads else ()
     with read_log(_log(log)) as reader:
-        checked = verify_log(reader, ring, known)
+        checked = verify_log(reader, keyring, published)
+
     warnings = checked.warnings
-    if lost and checked.size:
+    if heads_are_missing and checked.size:
+        # Without the heads, a log whose end was cut off would pass.
         warnings = (f"{default_heads} is missing, although the log has published heads to it", *warnings)
     findings = (*checked.findings, *reconcile(checked.closed, temporal))
     return checked.model_copy(update={"findings": findings, "warnings": warnings})
@@ -245,22 +256,23 @@ def _print_verification(checked: Verification, *, as_json: bool) -> None:
 
 def _ending(entries: Iterable[Entry]) -> Ending | None:
     """A saga's ending, derived from all its entries; None if they do not include its close."""
-    effects: set[int] = set()
+    writes: set[int] = set()
     in_effect: set[int] = set()
-    decided = False
+    has_agent = False
     for entry in entries:
         match entry:
             case DecisionEntry():
-                decided = True
+                has_agent = True
             case StepEntry() if entry.effect is not Effect.READ:
-                effects.add(entry.step_no)
+                writes.add(entry.step_no)
             case OutcomeEntry() if entry.outcome is not Outcome.REFUSED and not entry.repeated:
                 in_effect.add(entry.step_no)
             case UndoEntry() if entry.compensation in {Compensation.DONE, Compensation.NOOP}:
                 in_effect.discard(entry.step_no)
             case CloseEntry():
                 # Only a turn can end without effect. Plans and operators' amendments have no agent's decision.
-                return ending_of(entry.state, no_effect=decided and not effects & in_effect)
+                no_write_remains = writes.isdisjoint(in_effect)
+                return ending_of(entry.state, no_effect=has_agent and no_write_remains)
             case _:
                 pass
     return None

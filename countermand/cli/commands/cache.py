@@ -25,11 +25,12 @@ from countermand.servers.access.users import Role, User
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.settings import Settings
 
-LOOPBACK, PORT = "127.0.0.1", 8710
+LOOPBACK = "127.0.0.1"
+PORT = 8710
 _TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token
 
 _REDIS_OPTIONS = ConnectionOptions(budget=1)
-"""The default is for agents, which must not wait for Redis. Clients of this server can, and miss no events then."""
+"""A longer timeout than the default, which is for agents. This server's clients would rather wait than miss events."""
 
 cache = App(name="cache")
 
@@ -54,6 +55,7 @@ async def serve(
     settings = Settings()
     own_tenant = tenant or "default"
     access = _access_control(settings, users, token_env, own_tenant) if transport == "http" else None
+
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         cipher = load_cipher(settings.state_folder)
@@ -62,11 +64,13 @@ async def serve(
         client = await connect(endpoints, settings=settings)
         sessions = TemporalSessions(client, ConversationStore(checkpoints), tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
+
         if access is None:
-            # The server's thread blocks on standard input, and there is nothing to clean up.
+            # Exit at once: a thread that reads standard input can't be cancelled, and nothing needs closing.
             on_signals(lambda _number, _frame: os._exit(0))
             await server.run_stdio_async(show_banner=False)
             return 0
+
         listener = listen_on(host, port)
         url = f"{url_of(listener, host)}/mcp"
 

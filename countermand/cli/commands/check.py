@@ -61,30 +61,38 @@ async def check(
     json_output: Json = False,
 ) -> int:
     """Check a conversation; returns the exit code."""
-    if sum(map(bool, (message, inputs, plan))) != 1 or (plan and graph):
+    sources = [source for source in (message, inputs, plan) if source]
+    if len(sources) != 1 or (plan and graph):
         raise CommandError("pass a graph with -m TEXT or with --input JSON; or only --plan FILE", USAGE)
+
     if plan is not None:
-        sagas, steps = Countermand(load_tools(Settings().tools), name="check"), await asyncio.to_thread(plan.read_bytes)
-        run = partial(acheck, sagas, partial(sagas.arun_plan, Plan.model_validate_json(steps)))
+        sagas = Countermand(load_tools(Settings().tools), name="check")
+        plan_json = await asyncio.to_thread(plan.read_bytes)
+        run_plan = partial(sagas.arun_plan, Plan.model_validate_json(plan_json))
+        run = partial(acheck, sagas, run_plan)
     else:
         chosen = graph or Settings().graph or "langgraph.json"
-        given = message or [*map(_parsed, inputs or ())]
+        turns = message or [_parsed(given) for given in inputs or ()]
         sagas, loaded, name = choose_application(chosen)
         if loaded is None:
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
-        run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *given, context=context)
+        run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *turns, context=context)
+
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
     if edit and not state:
         raise CommandError("--edit needs --state, which shows whether the person's change is still there", USAGE)
     persons_edit = imported_function("--edit", edit)
+
     if not yes:
         await asyncio.to_thread(_confirm)
     try:
         report = await run(state=read_state, stage=prepare, edit=persons_edit, faults=fault or [*Fault], progress=_show)
     except CheckFailed as failed:
+        # A test fails by this error. The command shows its report, and fails by the exit code.
         report = failed.report
+
     if json_output:
         print_json({"passed": report.passed, **report.model_dump(mode="json")})
     else:
@@ -103,6 +111,7 @@ def _parsed(given: str) -> object:
 
 
 def _confirm() -> None:
+    """Raise ``CommandError`` unless the user confirms that the tools are connected to a test system."""
     if not sys.stdin.isatty():
         raise CommandError(f"{_WARNING} Connect them to a test system, and pass --yes", USAGE)
     stderr().print(f"{_WARNING}\nAre they connected to a test system? [y/N] ", end="", soft_wrap=True)

@@ -342,7 +342,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
         "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",
         f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_TOOLS'])}.",
-        "Then settle each held saga with 'countermand saga resolve' (docs/guides/deploy.md).",
+        "Then decide each held saga with 'countermand saga resolve' (docs/guides/deploy.md).",
     ]
     stdout().print("\n".join(lines), soft_wrap=True)
     return 0

@@ -35,16 +35,16 @@ async def codec(
     """Run the HTTP server that decrypts payloads for Temporal's tools, until a signal stops it."""
     settings = Settings()
     make_folder(settings.state_folder)
-    token = os.environ.get(TOKEN_VARIABLE)
-    if not token:
-        if host != _LOOPBACK:
-            raise CommandError(f"--host {host}: others can reach this address: set {TOKEN_VARIABLE}", USAGE)
-        token = hmac.new(access_secret(settings.state_folder).encode(), b"countermand codec", "sha256").hexdigest()
+    token = _choose_token(settings, host)
+
     async with use_servers(settings, notify=print_progress) as endpoints:
         cipher = load_cipher(settings.state_folder)
         if cipher is None:
             raise CommandError(f"payloads are not encrypted: set {KEY_VARIABLE} to the key that the workers use", USAGE)
-        origins = [*ui, *([endpoints.temporal_ui] if endpoints.temporal_ui else [])]
+        origins = list(ui)
+        if endpoints.temporal_ui:
+            origins.append(endpoints.temporal_ui)
+
         with listen_on(host, port) as listener:
             endpoint = f"{url_of(listener, host)}/{token}"
 
@@ -55,9 +55,18 @@ async def codec(
                 stderr().print(f"Codec endpoint for Temporal's web UI and command line: {endpoint}", soft_wrap=True)
                 stderr().print("Whoever has this address can read all payloads.", style="yellow")
 
-            # Temporal's tools send it every payload that they show.
+            # Temporal's tools send every payload that they show, including those that were never encrypted.
             app = codec_app(EncryptingCodec(cipher, accept_plain=True), token, origins)
             # The path has the token, so no request is logged.
             config = uvicorn.Config(app, lifespan="off", log_config=None, access_log=False, server_header=False)
             await serve_http(config, listener, announce)
     return 0
+
+
+def _choose_token(settings: Settings, host: str) -> str:
+    """Return the configured token. On loopback it may be unset, and is then derived from the state folder's secret."""
+    if token := os.environ.get(TOKEN_VARIABLE):
+        return token
+    if host != _LOOPBACK:
+        raise CommandError(f"--host {host}: others can reach this address: set {TOKEN_VARIABLE}", USAGE)
+    return hmac.new(access_secret(settings.state_folder).encode(), b"countermand codec", "sha256").hexdigest()

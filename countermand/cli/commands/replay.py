@@ -56,13 +56,17 @@ async def record(
     Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
     """
     test = _new_test(output, saga_id) if pytest else None
-    file = test.with_suffix(".json") if test else output or Path(f"{saga_id.replace('/', '-')}.json")
+    default_file = Path(f"{saga_id.replace('/', '-')}.json")
+    file = test.with_suffix(".json") if test else (output or default_file)
     check_output_folder(file)
+
     chosen = _graph_named(graph)
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
+    is_graph_of_pack = not (graph or default_graph())
     # A pack's graph has run on the workers of the settings, whichever application has wrapped it.
-    sagas = choose_application(chosen).sagas if graph or default_graph() else application_of_settings()
+    sagas = application_of_settings() if is_graph_of_pack else choose_application(chosen).sagas
+
     bundle = await _bundle_of(sagas, saga_id, chosen)
     await asyncio.to_thread(bundle.save, file)
     if test:
@@ -77,6 +81,7 @@ def _graph_named(graph: str | None) -> str | None:
 
 
 def _new_test(output: Path | None, saga_id: str) -> Path:
+    """Return the path of the test to write. Raises ``CommandError`` if the test or its bundle would replace a file."""
     test = output or Path(f"test_{re.sub(r'[^A-Za-z0-9]', '_', saga_id)}.py")
     if test.suffix != ".py" or test.exists() or test.with_suffix(".json").exists():
         raise CommandError(
@@ -88,7 +93,7 @@ def _new_test(output: Path | None, saga_id: str) -> Path:
 
 async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
     async with temporal_client(sagas.settings, sagas.tools) as client:
-        # An unknown id has a better error than a saga that is not recorded.
+        # This raises the right error for an unknown id, which would otherwise be reported as not recorded.
         await read_saga(client, saga_id)
         with closing(await asyncio.to_thread(open_checkpoints, sagas.settings)) as store:
             runs = await asyncio.to_thread(read_runs, store, saga_id)
@@ -162,6 +167,7 @@ async def run(
     if chosen is None:
         hint = f"; the bundle says that it was recorded with {bundle.graph!r:.100}" if bundle.graph else ""
         raise CommandError(f"name the graph to run, as in --graph app:agent{hint}", USAGE)
+
     try:
         options = ReplayOptions(
             real=real or (), state=imported_function("--state", state), fault=fault, volatile=volatile
@@ -171,12 +177,16 @@ async def run(
         raise CommandError(str(error), USAGE) from error
     if report.state is None and report.difference:
         raise CommandError(f"{path}: {report.difference}")
+
     if json_output:
         print_json({"passed": not report.problems, **report.model_dump(mode="json")})
     else:
         stdout().print(str(report), soft_wrap=True)
         if not (fault or report.problems):
             stdout().print("The run is the same as recorded.")
+
     if report.problems:
         return ERROR
-    return exit_code_of(report.state) if fault and report.state else COMMITTED
+    if fault and report.state:
+        return exit_code_of(report.state)
+    return COMMITTED

@@ -1,10 +1,18 @@
-"""``countermand saga revoke``: undo one committed saga, or preview and undo many."""
+"""``countermand saga revoke``: undo one committed saga, or preview and undo many.
+
+The command has three forms:
+
+- ``revoke SAGA`` undoes that saga at once.
+- ``revoke --batch relabel-7``, or with other filters, starts a *job*: a workflow that previews the undos of the chosen
+  sagas. The command shows the preview, and the job runs the undos once that is confirmed.
+- ``revoke --job ID`` returns to an earlier job, to confirm, continue, stop or show it.
+"""
 
 import asyncio
 import getpass
 import json
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from pathlib import Path
@@ -53,6 +61,7 @@ _SHOWN_UNDOS = 10
 """How many of the sagas without a problem a preview lists. It lists all others."""
 
 _PROGRESS_EVERY = 5.0
+"""Seconds between two lines of progress."""
 
 _STYLES = {Prospect.CONFLICT: "yellow", Prospect.UNAVAILABLE: "red", Prospect.IRREVERSIBLE: "yellow"}
 
@@ -75,9 +84,14 @@ class FilterOptions:
 
     @property
     def given(self) -> dict[str, object]:
-        """Those that were passed, with a zone in each time."""
-        values = {name: value for name, value in asdict(self).items() if value is not None}
-        return {name: value.astimezone() if isinstance(value, datetime) else value for name, value in values.items()}
+        """The options that were passed, by name. A time without a zone is taken to be local."""
+        given: dict[str, object] = {}
+        for name, value in asdict(self).items():
+            if isinstance(value, datetime):
+                given[name] = value.astimezone()
+            elif value is not None:
+                given[name] = value
+        return given
 
 
 async def revoke(
@@ -105,38 +119,57 @@ async def revoke(
     """
     who = checked_id("--by", by or getpass.getuser())
     chosen = _chosen_by(filters, last=last, after=after)
-    if bool(job) == bool(chosen or saga_id) or (stop and not job):
-        raise CommandError("name a saga, choose sagas with filters such as --batch, or pass only --job", USAGE)
-    if saga_id and not (chosen or dry_run or csv):
+    _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)
+    needs_preview = bool(chosen or dry_run or csv)
+    if saga_id and not needs_preview:
         return await _revoke_one(saga_id, who, reason, as_json=json_output)
+
     if csv is not None:
         check_output_folder(csv, "--csv")
-    if not (dry_run or yes or job or sys.stdin.isatty()):
+    needs_prompt = not (dry_run or yes or job)
+    if needs_prompt and not sys.stdin.isatty():
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
     selection = None if job else _selection(chosen, saga_id)
+
+    actor = f"operator:{who}"
     serve_local_undos()
     async with temporal_client() as client:
-        job_id = await start_preview(client, selection, actor=f"operator:{who}") if selection else job or ""
+        job_id = job or ""
+        if selection:
+            job_id = await start_preview(client, selection, actor=actor)
         if stop:
             await stop_revoke(client, job_id)
+
         found = await _with_progress(lambda progress: follow(client, job_id, progress, as_long_as={Phase.PREVIEWING}))
         if not json_output:
             await show_revocation(client, found, stdout())
-        if not (dry_run or stop) and _is_confirmed(found, yes=yes):
-            found = await run_job(client, job_id, actor=f"operator:{who}", reason=reason)
+
+        may_undo = not dry_run and not stop
+        if may_undo and _is_confirmed(found, yes=yes):
+            found = await run_job(client, job_id, actor=actor, reason=reason)
             if not json_output:
                 await show_revocation(client, found, stdout())
-        await _write(client, found, csv, as_json=json_output)
-    if found.phase in {Phase.PREVIEWED, Phase.STOPPED} and found.to_undo:
+        await _export(client, found, csv, as_json=json_output)
+
+    if _awaits_confirmation(found):
         stderr().print(f"To undo them: countermand saga revoke --job {job_id}", soft_wrap=True)
     return _exit_code(found)
 
 
+def _check_form(*, chooses_sagas: bool, job: str | None, stop: bool) -> None:
+    """Require either a job or a choice of sagas, but not both. Only a job can be stopped."""
+    is_about_job = bool(job) and not chooses_sagas
+    is_about_sagas = chooses_sagas and not job and not stop
+    if not is_about_job and not is_about_sagas:
+        raise CommandError("name a saga, choose sagas with filters such as --batch, or pass only --job", USAGE)
+
+
 def _chosen_by(filters: FilterOptions, *, last: bool, after: str | None) -> dict[str, object]:
+    """Return the fields of a ``Selection`` that the options give."""
     chosen = filters.given
     if last:
         chosen["last"] = True
-    # An empty text, as from a variable that is not set, must be refused. Dropping it would choose more sagas.
+    # Pass on an empty text, as from an unset variable, so that it is refused. Dropping it would choose more sagas.
     if after is not None:
         chosen["after"] = after
     return chosen
@@ -146,11 +179,20 @@ def _is_confirmed(found: JobStatus, *, yes: bool) -> bool:
     """Whether to run a job, or to follow it if it runs. This may ask the user."""
     if found.phase is Phase.REVOKING:
         return True
-    can_begin = found.to_undo > 0 and found.phase in {Phase.PREVIEWED, Phase.STOPPED}
-    return can_begin and (yes or (sys.stdin.isatty() and ask_to_undo(found)))
+    if not _awaits_confirmation(found):
+        return False
+    if yes:
+        return True
+    return sys.stdin.isatty() and ask_to_undo(found)
+
+
+def _awaits_confirmation(job: JobStatus) -> bool:
+    """Whether a job has sagas left to undo, and would begin or continue if it were confirmed."""
+    return job.to_undo > 0 and job.phase in {Phase.PREVIEWED, Phase.STOPPED}
 
 
 def _exit_code(found: JobStatus) -> int:
+    """Return success only if no saga has a problem: in the results, or in the preview of a job that has not run."""
     if found.phase is Phase.STOPPED:
         return OPEN
     totals = found.done if found.confirmation else found.preview
@@ -203,21 +245,26 @@ async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> Re
 
 async def _with_progress(work: Callable[[Progress], Awaitable[Revocation]]) -> Revocation:
     """Print a line every few seconds while a job works, or a hint if no worker has answered."""
-    statuses: list[JobStatus] = []
+    latest: JobStatus | None = None
 
     def note(status: JobStatus) -> None:
-        statuses[:] = [status]
+        nonlocal latest
+        latest = status
 
     working = asyncio.ensure_future(work(note))
     try:
-        while not (await asyncio.wait([working], timeout=_PROGRESS_EVERY))[0]:
-            stderr().print(_progress_of(statuses[0]) if statuses else NEEDS_WORKER, style="dim", soft_wrap=True)
-        return working.result()
+        while True:
+            await asyncio.wait([working], timeout=_PROGRESS_EVERY)
+            if working.done():
+                return working.result()
+            stderr().print(_progress_of(latest), style="dim", soft_wrap=True)
     finally:
         working.cancel()
 
 
-def _progress_of(status: JobStatus) -> str:
+def _progress_of(status: JobStatus | None) -> str:
+    if status is None:
+        return NEEDS_WORKER
     if status.confirmation is None:
         return f"Looked at {counted(status.preview.count, 'saga')} so far …"
     return f"{status.done.count:,} of {status.preview.count:,}: {in_a_sentence(status)}"
@@ -225,44 +272,57 @@ def _progress_of(status: JobStatus) -> str:
 
 async def show_revocation(client: Client, status: JobStatus, console: Console) -> None:
     """Print a preview with its first undos and all of its problems, or a report with what it has left."""
-    shown = 0
-    async for line in revocation_lines(client, status):
-        shown += line.is_fine
-        if not line.is_fine or (status.confirmation is None and shown <= _SHOWN_UNDOS):
-            _show_saga(line, console)
-    if status.confirmation is None and shown > _SHOWN_UNDOS:
-        console.print(f"… and {shown - _SHOWN_UNDOS:,} more without a problem; --csv lists all.", style="dim")
+    is_preview = status.confirmation is None
+    fine_sagas = 0
+    async for saga in revocation_lines(client, status):
+        if not saga.is_fine:
+            _show_saga(saga, console)
+            continue
+        fine_sagas += 1
+        if is_preview and fine_sagas <= _SHOWN_UNDOS:
+            _show_saga(saga, console)
+    if is_preview and fine_sagas > _SHOWN_UNDOS:
+        console.print(f"… and {fine_sagas - _SHOWN_UNDOS:,} more without a problem; --csv lists all.", style="dim")
+
     console.print(in_a_sentence(status), style="bold", soft_wrap=True)
     if status.phase is Phase.UNCONFIRMED and status.to_undo:
         console.print("This preview was discarded, or has expired. Nothing was changed.")
-    elif status.four_eyes and status.confirmation is None:
+    elif status.four_eyes and is_preview:
         console.print("Their policy has four_eyes, so another person has to confirm.", style="yellow")
 
 
 def _show_saga(saga: SagaPreview, console: Console) -> None:
+    """Print a saga's new state if it was revoked. Otherwise print what its undos would do, or what prevents them."""
     if saga.state is not None:
         console.print(f"{saga.id}: {saga.state}. See: countermand saga show {saga.id}", soft_wrap=True)
         return
-    is_left = saga.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}
-    console.print(one_line(f"{saga.id}: {saga.summary}{' (left whole)' if is_left else ''}"), soft_wrap=True)
+
+    title = f"{saga.id}: {saga.summary}"
+    if saga.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}:
+        title += " (left whole)"
+    console.print(one_line(title), soft_wrap=True)
+
     for step in saga.deciding_steps:
         console.print(f"  {step.no}. {one_line(str(step))}", style=_STYLES.get(step.prospect), soft_wrap=True)
         for value in step.values:
-            old, ours = (json.dumps(each, ensure_ascii=False) for each in (value.old, value.ours))
-            text = str(value) if step.prospect is Prospect.CONFLICT else f"{value.name or 'value'}: {ours} → {old}"
+            if step.prospect is Prospect.CONFLICT:
+                text = str(value)
+            else:
+                # The undo would replace the value that the saga wrote by the value from before.
+                written = json.dumps(value.ours, ensure_ascii=False)
+                restored = json.dumps(value.old, ensure_ascii=False)
+                text = f"{value.name or 'value'}: {written} → {restored}"
             console.print(f"       {one_line(text)}", style="dim", soft_wrap=True)
 
 
-async def _write(client: Client, found: Revocation, csv: Path | None, *, as_json: bool) -> None:
-    def lines() -> AsyncGenerator[SagaPreview]:
-        return revocation_lines(client, found)
-
+async def _export(client: Client, found: Revocation, csv: Path | None, *, as_json: bool) -> None:
+    """Write all sagas of a job to the CSV file and as JSON, as far as the options ask for that."""
     if csv is not None:
         with csv.open("w", encoding="utf-8", newline="") as file:
-            async for text in csv_lines(lines()):
+            async for text in csv_lines(revocation_lines(client, found)):
                 file.write(text)
     if as_json:
         # One object in each line, so that memory does not grow with the selection.
-        async for line in lines():
+        async for line in revocation_lines(client, found):
             print_json({"saga": {**line.model_dump(mode="json"), "outcome": line.outcome}})
         print_json({"revocation": found.model_dump(mode="json", exclude={"sagas"})})

@@ -58,10 +58,12 @@ async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: b
     while (lease := await find_servers(settings.state_folder)) is None:
         if await Supervisor(settings, ports, while_used=while_used, announce=announce).run():
             return 0
-        # Another command started them first.
+        # Another command has started a supervisor first, so look for its servers.
+
+    # With ``while_used``, another command has started this process only so that there are servers, and there are.
     if not while_used:
         _check_ports(ports, lease.reply)
-        # First, because a supervisor whose servers failed to start has closed the connection.
+        # This raises the error of servers that failed to start. Their connection is closed, so do it before writing.
         _show(lease.reply, as_json=as_json, note=f"Already running, supervised by process {lease.reply.pid}.")
         lease.writer.write(STAY)
         await lease.writer.drain()
@@ -75,9 +77,11 @@ def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
         return
     running = reply.endpoints
     urls = {
-        "temporal": f"//{running.temporal_host}", "ui": running.temporal_ui, "redis": running.redis_url,
+        "temporal": f"//{running.temporal_host}",
+        "ui": running.temporal_ui,
+        "redis": running.redis_url,
         "world": running.world_url,
-    }  # fmt: skip
+    }
     for name, port in requested:
         served = urlsplit(urls[name]).port
         if name == "ui" and port is not None and served is None:
@@ -89,6 +93,7 @@ def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
 
 
 def _show(reply: SupervisorReply, *, as_json: bool, note: str) -> None:
+    """Print the servers' addresses. Raises ``CommandError`` if the reply says that they did not start."""
     if reply.endpoints is None:
         raise CommandError(reply.error)
     if as_json:

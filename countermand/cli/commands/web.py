@@ -55,20 +55,26 @@ async def web(
     settings = responder.settings
     served = responder.graph
     chosen = responder.choose_model(model)
+
     has_users = users is not None or bool(settings.oidc_issuer)
-    if (url or host not in _LOOPBACK) and not has_users:
+    is_reachable_by_others = bool(url) or host not in _LOOPBACK
+    if is_reachable_by_others and not has_users:
         option = f"--url {url}" if url else f"--host {host}"
         raise CommandError(
             f"{option}: others can reach this address: add --users, or set COUNTERMAND_OIDC_ISSUER", USAGE
         )
     public_url = _checked_url(url) if url else ""
+
     log_to_stderr()
-    # uvicorn reports every page that is still open when the server stops.
+    # Otherwise uvicorn logs an error for every page that is still open when the server stops.
     logging.getLogger("uvicorn.error").addFilter(lambda line: "without completing response" not in line.getMessage())
+
     secret = _cookie_secret(settings)
-    # Loopback needs a token too: it is open to every user of the machine.
+    # Without configured users, whoever runs this command is the operator, and gets a token. Even loopback needs one,
+    # because every user of the machine can reach it.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
     access = load_access_control(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
+
     responder.start()
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
@@ -76,6 +82,8 @@ async def web(
         cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
+
+        # The page copies this for each conversation.
         template = Chat(
             client=await connect(endpoints, settings=settings, tools=responder.tools),
             task_queue=responder.task_queue,
@@ -110,17 +118,17 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            runs_here = team or (served.task_queue and settings.embedded)
-            sagas = "running turns wait for its next start" if runs_here else "sagas continue"
-            stderr().print(f"Open {link}\nCtrl-C stops the page; {sagas}.", soft_wrap=True)
+            graph_runs_here = team or (served.task_queue and settings.embedded)
+            after_stop = "running turns wait for its next start" if graph_runs_here else "sagas continue"
+            stderr().print(f"Open {link}\nCtrl-C stops the page; {after_stop}.", soft_wrap=True)
 
-        # Pages stay connected until the server closes their connection.
         config = uvicorn.Config(
             create_app(site),
             lifespan="off",
             log_config=None,
             access_log=False,
             server_header=False,
+            # Open pages never disconnect by themselves, so a shutdown must not wait long for them.
             timeout_graceful_shutdown=1,
         )
         await serve_http(config, listener, announce, on_stop=_end_streams)
@@ -128,6 +136,7 @@ async def web(
 
 
 def _cookie_secret(settings: Settings) -> str:
+    """Return the key that signs cookies: the configured key, which replicas share, or the state folder's secret."""
     secret = os.environ.get("COUNTERMAND_SESSION_KEY")
     if not secret:
         make_folder(settings.state_folder)
@@ -150,4 +159,6 @@ def _end_streams() -> None:
 
 def _namespace_page(endpoints: Endpoints) -> str | None:
     """The namespace's page in Temporal's web UI."""
-    return endpoints.temporal_ui and f"{endpoints.temporal_ui}/namespaces/{quote(endpoints.namespace, safe='')}"
+    if not endpoints.temporal_ui:
+        return None
+    return f"{endpoints.temporal_ui}/namespaces/{quote(endpoints.namespace, safe='')}"

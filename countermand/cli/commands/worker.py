@@ -23,6 +23,7 @@ from countermand.cli.terminal.console import USAGE, CommandError, print_json, st
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.worker import providers_of
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime
 
@@ -48,29 +49,30 @@ async def worker(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the ready message as JSON.")] = False,
 ) -> int:
     """Serve until a signal arrives."""
-    chosen = application or graph or (None if no_project or team else default_graph())
+    chosen = application or graph
+    if not chosen and not team and not no_project:
+        chosen = default_graph()
     if chosen and team:
         raise CommandError(f"{chosen} and --team both name the agents: omit one", USAGE)
+
     shared_tools = None
     if chosen:
         sagas, served, name = choose_application(chosen)
-        # Embedded servers have their own worker for the janitor.
-        shared_tools = None if sagas.settings.embedded else load_tools(sagas.settings.tools)
+        # On a cluster, also serve the settings' task queue, where the janitor runs. Embedded servers have their own
+        # worker for that queue.
+        if not sagas.settings.embedded:
+            shared_tools = load_tools(sagas.settings.tools)
     elif team:
         sagas, served, name = load_team(team)
     else:
         sagas = application_of_settings()
         served = None
         name = ""
-    known = providers_of([*sagas.tools.values(), *(shared_tools or sagas.tools).values()])
-    if unknown := sorted(rates_in(sagas.settings.provider_rates).keys() - set(known)):
-        raise CommandError(
-            f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {unknown[0]!r}: "
-            f"choose one of {', '.join(known) or 'those of a pack in COUNTERMAND_TOOLS'}",
-            USAGE,
-        )
+
+    _check_provider_rates(sagas, shared_tools)
     if sagas._engine is not None:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)
+
     log_to_stderr()
     sagas.task_queue = task_queue or sagas.task_queue
     sagas.role = Role(
@@ -81,6 +83,7 @@ async def worker(
         patience=_CONNECT_TIMEOUT,
         shared_tools=shared_tools,
     )
+
     task = asyncio.create_task(_serve(sagas, served, name, as_json=json_output))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
@@ -92,9 +95,25 @@ async def worker(
     return 0
 
 
+def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> None:
+    """Refuse a rate for a provider that no served tool names: a misspelled name would leave the provider unlimited."""
+    tools = list(sagas.tools.values())
+    if shared_tools:
+        tools += shared_tools.values()
+    known = providers_of(tools)
+
+    unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
+    if unknown:
+        choices = ", ".join(known) or "those of a pack in COUNTERMAND_TOOLS"
+        raise CommandError(
+            f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {min(unknown)!r}: choose one of {choices}", USAGE
+        )
+
+
 async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, *, as_json: bool) -> None:
     """Serve until cancelled, or until a worker fails."""
-    host = (await sagas.client()).service_client.config.target_host
+    client = await sagas.client()
+    host = client.service_client.config.target_host
     if graph is not None:
         sagas.serve(graph, name=name)
     if as_json:

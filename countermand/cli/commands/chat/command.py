@@ -60,31 +60,45 @@ def chat(
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
     responder = choose_responder(graph, team)
-    # An existing session keeps its model: the default is only needed for a new one.
+    # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = responder.choose_model(model) if model or session is None else None
-    options = f" --graph {graph}" if graph else ""
-    options += f" --team {team}" if team else ""
+
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
             talk, simulator = run_in(runner, _connect(stack, responder, session=name, model=chosen))
-            # Before the graph is served, or such a turn might end unseen. Workers finish those of a pack's graph.
+            # A turn of the user's graph stalls when its command is killed, and continues once the graph is served.
+            # So look for such a turn first, or it might end unseen. A pack's graph is always served by the workers.
             unfinished = run_in(runner, talk.first_unfinished_turn()) if responder.graph.task_queue else None
             responder.start()
+
             terminal = Terminal(
                 runner, talk, simulator, settings=responder.settings, yes=yes, as_json=json_output, dry_run=dry_run
             )
             if unfinished is not None:
                 terminal.finish_from(unfinished)
                 if message or not sys.stdin.isatty():
-                    # It may be the very message that was just answered.
+                    # The command may be a retry of the killed one. Sending its message again could order twice.
                     raise CommandError("nothing was sent: if the answer above does not cover it, repeat the command")
+
             for file in attach:
                 terminal.attach(file)
-            return terminal.say_all(message) if message else terminal.converse(options)
+            if message:
+                return terminal.say_all(message)
+            return terminal.converse(_options_to_repeat(graph, team))
         finally:
             run_in(runner, stack.aclose())
+
+
+def _options_to_repeat(graph: str | None, team: str | None) -> str:
+    """Return the options that a later command needs in order to continue this session, each after a space."""
+    options = ""
+    if graph:
+        options += f" --graph {graph}"
+    if team:
+        options += f" --team {team}"
+    return options
 
 
 def _check(session: str, messages: tuple[str, ...]) -> None:
@@ -99,13 +113,17 @@ def _check(session: str, messages: tuple[str, ...]) -> None:
 async def _connect(
     stack: AsyncExitStack, responder: Responder, *, session: str, model: str | None
 ) -> tuple[Chat, Simulator | None]:
-    """Start or continue a session. An existing one keeps its graph and model; others are rejected."""
+    """Connect to a new or an existing session, and to the simulated providers of its tools, if they have any.
+
+    An existing session keeps its graph and its model. Raises ``CommandError`` if the options name different ones.
+    """
     settings = responder.settings
     graph = responder.graph
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
     client = await connect(endpoints, settings=settings, tools=responder.tools)
+
     began = await read_session(client, session)
     if began is not None:
         if began.graph.authority != graph.authority:
@@ -121,6 +139,7 @@ async def _connect(
                 USAGE,
             )
         model = began.model
+
     talk = Chat(
         client=client,
         task_queue=graph.task_queue or endpoints.task_queue,

@@ -44,16 +44,20 @@ def show_answer(console: Console, text: str) -> None:
     if not console.is_terminal:
         console.print(text, soft_wrap=True)
         return
-    # The text is untrusted: a link shows its address, and HTML and images stay text, which rich would leave out.
+
+    # The text is untrusted, so nothing in it may be hidden: a link shows its address, and HTML and images, which rich
+    # would leave out, remain text. Rich's own parser can't be configured, so its result is replaced.
+    parser = MarkdownIt("commonmark", {"html": False})
+    parser.enable(["table", "strikethrough"])
+    parser.disable(["image", "reference"])
     answer = Markdown("", hyperlinks=False)
-    parser = (
-        MarkdownIt("commonmark", {"html": False}).enable(["table", "strikethrough"]).disable(["image", "reference"])
-    )
     answer.parsed = parser.parse(visible(text))
-    for token in (child for block in answer.parsed for child in block.children or ()):
-        if token.type == "softbreak":
-            # In a chat, a new line is meant as one.
-            token.type = "hardbreak"
+
+    for block in answer.parsed:
+        for token in block.children or ():
+            if token.type == "softbreak":
+                # Markdown joins the lines of a paragraph, but in a chat a line break is meant as one.
+                token.type = "hardbreak"
     console.print(answer)
 
 
@@ -102,19 +106,25 @@ class LiveSteps:
 
 
 def _table(report: SagaReport) -> Table:
+    """Lay out a saga's steps: number, tool, outcome, and the undo with its place in the order of undos."""
+    pending_steps = {pending.step_no for pending in report.pending}
     table = Table.grid(padding=(0, 2))
     for step in report.steps:
         outcome, colour = _OUTCOMES[step.outcome]
-        if step.outcome is None and (step.queued or any(wait.step_no == step.no for wait in report.pending)):
-            outcome = "queued" if step.queued else "waiting …"
+        if step.outcome is None and step.queued:
+            outcome = "queued"
+        elif step.outcome is None and step.no in pending_steps:
+            outcome = "waiting …"
+
         undo, undo_colour = _UNDOS[step.compensation]
-        order = f" ({step.undo_no})" if step.undo_no and undo else ""
-        gone = step.compensation in {Compensation.DONE, Compensation.NOOP}
+        if undo and step.undo_no:
+            undo += f" ({step.undo_no})"
+
+        is_gone = step.compensation in {Compensation.DONE, Compensation.NOOP}
+        # The style is on a span, so that the cell's padding is not struck through.
+        tool = Text().append(step.tool, "dim strike" if is_gone else "")
         table.add_row(
-            f"  {step.no:>2}",
-            Text().append(step.tool, "dim strike" if gone else ""),  # a span, so that the padding is not struck through
-            Text(outcome, style="dim" if gone else colour),
-            Text(f"{undo}{order}", style=undo_colour),
+            f"  {step.no:>2}", tool, Text(outcome, style="dim" if is_gone else colour), Text(undo, style=undo_colour)
         )
     return table
 
@@ -123,15 +133,25 @@ def _table(report: SagaReport) -> Table:
 
 
 def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
-    """Whether a call may run, where everything except yes means no; for a graph's question, also the answer."""
+    """Ask the user about a waiting call, and return whether it is granted, with the reason to record.
+
+    Anything but yes means no. If the request is a graph's question, any answer grants it, and becomes the reason.
+    """
     describe(console, request)
-    if request.tool == request.rule == INTERRUPT:
+    if _is_question(request):
         answer = _read("Answer (text or JSON; nothing stops the turn): ")[:1000]
         return bool(answer), answer
-    return _read("Approve? [y/N] ").lower() in {"y", "yes"}, ""
+    is_granted = _read("Approve? [y/N] ").lower() in {"y", "yes"}
+    return is_granted, ""
+
+
+def _is_question(request: ApprovalRequest) -> bool:
+    """Whether a request stands for a graph's ``interrupt()``, and not for a tool call."""
+    return request.tool == INTERRUPT and request.rule == INTERRUPT
 
 
 def _read(prompt: str) -> str:
+    """Read an answer. Ctrl-D and Ctrl-C count as an empty answer; other signals end the command."""
     try:
         return read_input(prompt).strip()
     except EOFError:
@@ -150,26 +170,32 @@ def describe(console: Console, request: ApprovalRequest) -> None:
         console.print(f"{who} wants to run this script:", style="bold")
         console.print(indent(args.script, "    "), markup=False, soft_wrap=True)
         console.print(plan_table(map(PlanLine.model_validate, args.plan)))
-    elif request.tool == request.rule == INTERRUPT:
+    elif _is_question(request):
         console.print(f"{who} asks: {one_line(str(request.args.get('question')))}", style="bold", markup=False)
     else:
-        # A script is approved by its lines.
-        texts = {name: value for name, value in request.args.items() if isinstance(value, str) and "\n" in value}
-        others = {name: value for name, value in request.args.items() if name not in texts}
-        named = ", ".join(f"{name}={one_line(str(value))}" for name, value in others.items())
-        console.print(f"{who} wants to call {request.tool}({named})", style="bold")
-        for name, text in texts.items():
-            console.print(f"  {name}:")
-            console.print(indent(text, "    "), markup=False, soft_wrap=True)
-        if request.current:
-            console.print(f"  now: {one_line(in_words(request.current))}")
-        console.print(f"  cost: {request.cost or 'unknown'}")
-        console.print(f"  undo: {one_line(request.undo)}")
+        _describe_call(console, who, request)
+
     for origin in request.origins:
         console.print(f"  {one_line(origin)}", style="yellow", markup=False, soft_wrap=True)
     if request.requester:
         console.print(f"  requested by {request.requester}: another person must approve it")
     console.print(f"  rule: {request.rule}, expires {request.expires.isoformat(timespec='seconds')}")
+
+
+def _describe_call(console: Console, who: str, request: ApprovalRequest) -> None:
+    """Show a tool call with its arguments, the values that it would change, its cost and its undo."""
+    # An argument with several lines, such as a script, gets a block of its own: the user must be able to read it.
+    blocks = {name: value for name, value in request.args.items() if isinstance(value, str) and "\n" in value}
+    inline = [f"{name}={one_line(str(value))}" for name, value in request.args.items() if name not in blocks]
+    console.print(f"{who} wants to call {request.tool}({', '.join(inline)})", style="bold")
+    for name, text in blocks.items():
+        console.print(f"  {name}:")
+        console.print(indent(text, "    "), markup=False, soft_wrap=True)
+
+    if request.current:
+        console.print(f"  now: {one_line(in_words(request.current))}")
+    console.print(f"  cost: {request.cost or 'unknown'}")
+    console.print(f"  undo: {one_line(request.undo)}")
 
 
 def how_to_grant(request: ApprovalRequest) -> str:
@@ -197,7 +223,8 @@ def plan_table(plan: Iterable[PlanLine]) -> Table:
             table.add_section()
             table.add_row("", "", "— the steps below can't be undone —", "", "", "")
         args = ", ".join(f"{name}={value}" for name, value in line.args.items())
-        price, asks = str(line.price or ""), line.asks or ""
-        now = f"\nnow: {in_words(line.current)}" if line.current else ""
-        table.add_row(str(line.no), line.agent, f"{line.tool}({args}){now}", price, line.undo, asks)
+        call = f"{line.tool}({args})"
+        if line.current:
+            call += f"\nnow: {in_words(line.current)}"
+        table.add_row(str(line.no), line.agent, call, str(line.price or ""), line.undo, line.asks or "")
     return table

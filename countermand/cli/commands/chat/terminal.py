@@ -1,4 +1,12 @@
-"""The input and output of ``countermand chat``: the prompt, live steps, approvals and Ctrl-C."""
+"""The input and output of ``countermand chat``: the prompt, live steps, approvals and Ctrl-C.
+
+The prompt is read by synchronous code, and each exchange with Temporal is a coroutine that ``run_in`` runs to its end.
+A turn that needs an approval therefore takes several runs: ``_answer`` watches the turn until a call waits, the user is
+asked at the prompt, and ``_answer`` watches the same turn again.
+
+Ctrl-C must never leave a turn running unseen. So during a turn it cancels the saga, and the rollback is shown. Only a
+second Ctrl-C exits, and the rollback then continues without this command.
+"""
 
 import asyncio
 import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
@@ -79,7 +87,17 @@ _MASKED = "A card number or an API key was removed from your message. It is not 
 
 
 class Terminal:
-    """Input and output of a conversation, at a terminal or in a pipe."""
+    """Input and output of a conversation, at a terminal or in a pipe.
+
+    Args:
+        runner: The event loop on which ``talk`` was connected.
+        talk: The conversation.
+        simulator: The simulated providers that ``/fault`` controls, if the tools have any.
+        settings: Locate the key that signs approvals.
+        yes: Every message is confirmed in advance.
+        as_json: Print JSON, and never prompt for an approval.
+        dry_run: Only plan each turn.
+    """
 
     def __init__(
         self,
@@ -101,19 +119,25 @@ class Terminal:
         self._as_json = as_json
         self._dry_run = dry_run
         self._can_ask = sys.stdin.isatty() and not as_json
-        self._stopped = False
-        self._rolling_back: list[SagaReport] = []
-        self._open: str | None = None
-        self._ticket: TurnTicket | None = None
-        self._announced: set[str] = set()
+
+        # For the next message.
         self._attachments: tuple[Attachment, ...] = ()
+        # About the current turn.
+        self._ticket: TurnTicket | None = None
+        self._was_interrupted = False
+        # Sagas of earlier turns whose end is still to be reported.
+        self._open_saga: str | None = None
+        self._rolling_back: list[SagaReport] = []
+        # Each update of a saga lists all its approvals and pending steps again, and each is to be shown once.
+        self._announced: set[str] = set()
 
     def attach(self, file: Path) -> None:
         """Store a file, to be sent with the next message."""
-        self._attachments += (run_in(self._runner, self._talk.attach(file.name, file.read_bytes())),)
+        attachment = run_in(self._runner, self._talk.attach(file.name, file.read_bytes()))
+        self._attachments = (*self._attachments, attachment)
 
     def finish_from(self, turn: int) -> None:
-        """Show the turns that an earlier command has left, up to their ends."""
+        """Watch the turns that an earlier command has left unfinished, from this number on, and show their results."""
         self._console.print(f"An earlier command has left turn {turn} unfinished. It continues now.", style="yellow")
         for ticket in run_in(self._runner, self._talk.tickets_from(turn)):
             self._show(self._run_turn(ticket))
@@ -123,32 +147,43 @@ class Terminal:
         codes: list[int] = []
         for text in messages:
             codes.append(self._handle(text))
-            if self._stopped:
+            if self._was_interrupted:
                 return interruption.exit_code()
         return _worst_turn(codes)
 
     def converse(self, options: str) -> int:
-        """Send each line of input until it ends. Ctrl-C stops a turn, not the conversation."""
+        """Send each line of input until the input ends. Ctrl-C stops a turn, not the conversation.
+
+        ``options`` is the part of the command line that the user has to repeat in order to continue later.
+        """
         if not sys.stdin.isatty():
             return self.say_all(_input_lines())
-        for example in pack_of(self._talk.client).examples[:1]:
-            self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
-        if self._simulator:
-            with suppress(CountermandError):
-                show_hint(run_in(self._runner, self._simulator.read()), self._console)
-        self._console.print(_KEYS, style="dim")
+
+        self._greet()
         for text in _input_lines():
             code = self._handle(text)
-            if self._stopped and interruption.exit_requested():
+            if self._was_interrupted and interruption.exit_requested():
                 return interruption.exit_code()
             if self._simulator and code not in {NO_EFFECT, ERROR}:
                 with suppress(CountermandError):
                     show_held(run_in(self._runner, self._simulator.read()), self._console)
+
         self._console.print(f"\nContinue with: countermand chat{options} --session {self._talk.session}", style="dim")
         # The user has seen how each turn ended.
         return COMMITTED
 
+    def _greet(self) -> None:
+        examples = pack_of(self._talk.client).examples
+        if examples:
+            self._console.print(f"Say what you need, for example:\n  {examples[0]}", style="dim", soft_wrap=True)
+        if self._simulator:
+            # This is only a hint, so the chat begins even if the simulator does not respond.
+            with suppress(CountermandError):
+                show_hint(run_in(self._runner, self._simulator.read()), self._console)
+        self._console.print(_KEYS, style="dim")
+
     def _show_residuals(self, saga: SagaReport) -> None:
+        """Say what to do about each step that was not undone. An unfinished rollback is noted, to report its end."""
         if saga.state is SagaState.COMPENSATING:
             self._rolling_back.append(saga)
             follow = f"countermand saga show {saga.id}"
@@ -166,13 +201,15 @@ class Terminal:
                     soft_wrap=True,
                 )
 
-    def _show_settlements(self) -> None:
-        """Say how the rollbacks of earlier turns have ended."""
-        kept = run_in(self._runner, read_report(self._talk.client, self._open)) if self._open else None
-        if kept is not None and kept.state is not SagaState.OPEN and not self._as_json:
-            stdout().print(describe_later_outcome(kept), soft_wrap=True)
-            self._show_residuals(kept)
-        for earlier in [*self._rolling_back]:
+    def _show_later_outcomes(self) -> None:
+        """Report the sagas of earlier turns that have ended since: one that was kept open, or a slow rollback."""
+        if self._open_saga:
+            saga = run_in(self._runner, read_report(self._talk.client, self._open_saga))
+            if saga is not None and saga.state is not SagaState.OPEN and not self._as_json:
+                stdout().print(describe_later_outcome(saga), soft_wrap=True)
+                self._show_residuals(saga)
+
+        for earlier in list(self._rolling_back):
             saga = run_in(self._runner, latest_report(self._talk.client, earlier))
             if saga.state is not SagaState.COMPENSATING:
                 self._rolling_back.remove(earlier)
@@ -180,6 +217,7 @@ class Terminal:
                 self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
+        """Run one line of input, which is a command or a message, and return its exit code."""
         if text.strip() == "/undo":
             return self._undo()
         if self._simulator is None or not is_command(text):
@@ -203,7 +241,9 @@ class Terminal:
             if found.four_eyes:
                 self._console.print(f"They can run: countermand saga revoke --job {found.id}", soft_wrap=True)
                 return NO_EFFECT
-            if self._dry_run or not (self._yes or ask_to_undo(found)):
+
+            is_confirmed = not self._dry_run and (self._yes or ask_to_undo(found))
+            if not is_confirmed:
                 run_in(self._runner, stop_revoke(client, found.id))
                 return NO_EFFECT
             found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="taken back with /undo"))
@@ -219,17 +259,20 @@ class Terminal:
             run_in(self._runner, show_revocation(self._talk.client, found, stdout()))
 
     def _turn(self, text: str) -> int:
-        self._show_settlements()
-        files, self._attachments = self._attachments, ()
+        """Send a message with the waiting attachments, show the turn, and return its exit code."""
+        self._show_later_outcomes()
+        files = self._attachments
+        self._attachments = ()
+
         try:
             say = Say(text=text, attachments=files, confirmed=self._yes, by=local_user())
             if say.text != text:
+                # ``Say`` masks secrets in its text.
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
-            result = (
-                run_in(self._runner, self._talk.plan(say.text, by=say.by, attachments=files))
-                if self._dry_run
-                else self._run_turn(say)
-            )
+            if self._dry_run:
+                result = run_in(self._runner, self._talk.plan(say.text, by=say.by, attachments=files))
+            else:
+                result = self._run_turn(say)
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
         except (SessionBusy, SessionClosed, ToolNotServed, TurnLost) as error:
@@ -251,10 +294,15 @@ class Terminal:
             show_answer(stdout(), result.text)
             self._show_cause(result)
             self._show_residuals(result.saga)
-        self._open = result.saga.id if result.open_until else None
-        return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
+
+        if result.open_until:
+            self._open_saga = result.saga.id
+            return OPEN
+        self._open_saga = None
+        return exit_code_of(result.saga.state if self._dry_run else result.ending)
 
     def _run_turn(self, say: Say | TurnTicket) -> TurnResult:
+        """Run a new message's turn, or watch a turn that has begun, and prompt for each approval that it needs."""
         self._ticket = None
         result = run_in(self._runner, self._answer(say))
         while isinstance(result, ApprovalRequest):
@@ -286,32 +334,40 @@ class Terminal:
         return ERROR
 
     async def _answer(self, say: Say | TurnTicket) -> TurnResult | ApprovalRequest:
-        """The turn's result, or a call that needs the user's approval; call it again to resume the same turn."""
-        self._stopped = False
-        # Ctrl-C never interrupts the sending of a message: its turn is started, then stopped.
+        """Return the turn's result, or a call that needs the user's approval. Call it again to resume the same turn."""
+        self._was_interrupted = False
+        # The sending is shielded from Ctrl-C. Otherwise a turn might start without our learning its id to stop it.
         saying = asyncio.create_task(self._say(say))
         with LiveSteps(self._console, quiet=self._as_json) as live:
             try:
-                return await self._watch(await asyncio.shield(saying), live)
+                ticket = await asyncio.shield(saying)
+                return await self._watch(ticket, live)
             except asyncio.CancelledError:
-                if (task := asyncio.current_task()) is not None:
-                    task.uncancel()
-                self._stopped = True
-                with suppress(OutputBroken):  # stop the turn even if the terminal is closed
-                    self._console.print(_STOPPING, style="yellow", soft_wrap=True)
-                stopping = asyncio.create_task(self._stop(saying))
-                try:
-                    ticket = await asyncio.shield(stopping)
-                except asyncio.CancelledError:
-                    # A second signal: exit, but only after the turn has received the cancel.
-                    await stopping
-                    raise
+                ticket = await self._handle_interruption(saying)
                 if ticket is None:
                     raise
+                # Show the rollback.
                 return await self._watch(ticket, live)
 
+    async def _handle_interruption(self, saying: asyncio.Task[TurnTicket]) -> TurnTicket | None:
+        """After a signal has cancelled this task, let the task continue, and stop the turn. See ``_stop``."""
+        if (task := asyncio.current_task()) is not None:
+            task.uncancel()
+        self._was_interrupted = True
+        # Stop the turn even if the signal came because the terminal was closed.
+        with suppress(OutputBroken):
+            self._console.print(_STOPPING, style="yellow", soft_wrap=True)
+
+        stopping = asyncio.create_task(self._stop(saying))
+        try:
+            return await asyncio.shield(stopping)
+        except asyncio.CancelledError:
+            # A second signal: exit, but only after the turn has received the cancel.
+            await stopping
+            raise
+
     async def _stop(self, saying: asyncio.Task[TurnTicket]) -> TurnTicket | None:
-        """Stop the turn; None if no worker has received the message, so that there is no turn."""
+        """Cancel the turn that ``saying`` starts, and return its ticket; None if no worker has received the message."""
         await asyncio.wait({saying}, timeout=HINT_AFTER)
         if not saying.done():
             saying.cancel()
@@ -323,14 +379,17 @@ class Terminal:
         return ticket
 
     async def _say(self, say: Say | TurnTicket) -> TurnTicket:
+        """Send the message unless it has been sent, and return its turn's ticket."""
         if isinstance(say, TurnTicket):
             return say
-        hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
-        # After an approval it is not sent again: a turn that was rolled back meanwhile would run a second time.
-        self._ticket = self._ticket or await with_hint(self._console, hint, self._talk.say(say))
+        # After an approval, don't send the message again: a turn that was rolled back meanwhile would run twice.
+        if self._ticket is None:
+            hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
+            self._ticket = await with_hint(self._console, hint, self._talk.say(say))
         return self._ticket
 
     async def _watch(self, ticket: TurnTicket, live: LiveSteps) -> TurnResult | ApprovalRequest:
+        """Show a turn's text and steps until it ends, or until it needs an approval that this user can give."""
         async with aclosing(self._talk.watch(ticket)) as watched:
             async for update in watched:
                 if isinstance(update, str):
@@ -340,20 +399,26 @@ class Terminal:
                 for pending in update.pending:
                     self._announce_pending(pending)
                 for request in update.approvals:
-                    if request.id not in self._announced:
-                        self._announced.add(request.id)
-                        if self._can_ask and request.requester is None:
-                            return request
-                        self._announce(request)
+                    if request.id in self._announced:
+                        continue
+                    self._announced.add(request.id)
+                    # A request that names its requester must be approved by another person.
+                    if self._can_ask and request.requester is None:
+                        return request
+                    self._announce(request)
         return await self._talk.result(ticket)
 
     def _announce_pending(self, pending: PendingStep) -> None:
-        if (shown := f"{pending.key} {pending}") not in self._announced:
-            self._announced.add(shown)
-            if self._as_json:
-                print_json({"pending": pending.model_dump(mode="json")})
-            else:
-                self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
+        """Report a step that waits for its provider, unless it has been reported with the same text."""
+        announcement = f"{pending.key} {pending}"
+        if announcement in self._announced:
+            return
+        self._announced.add(announcement)
+
+        if self._as_json:
+            print_json({"pending": pending.model_dump(mode="json")})
+        else:
+            self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
 
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""
@@ -364,6 +429,7 @@ class Terminal:
         self._console.print(f"  to approve: {how_to_grant(request)}", soft_wrap=True)
 
     async def _decide(self, request: ApprovalRequest, *, granted: bool, reason: str) -> None:
+        """Send the user's decision. If the call can't be decided any more, say so: the turn is still to be watched."""
         try:
             await decide_approval(
                 self._talk.client,
@@ -380,9 +446,11 @@ class Terminal:
 
 def _worst_turn(codes: list[int]) -> int:
     """The exit code of the worst turn. Turns without effect count only if no turn had one."""
-    # A later turn has ended a saga that was open; if that turn had no effect, the saga was undone.
-    codes = [code for code in codes[:-1] if code != OPEN] + codes[-1:]
-    return worst([code for code in codes if code != NO_EFFECT] or codes)
+    # Only the last turn can leave a saga open: a later turn has continued or ended the saga of an earlier one.
+    earlier = [code for code in codes[:-1] if code != OPEN]
+    final = earlier + codes[-1:]
+    with_effect = [code for code in final if code != NO_EFFECT]
+    return worst(with_effect or final)
 
 
 def _input_lines() -> Iterator[str]:
@@ -435,11 +503,10 @@ async def run_command(text: str, simulator: Simulator, console: Console) -> None
 
 def show_hint(state: SimulatorState, console: Console) -> None:
     """Invite the user to try the first fault."""
-    for fault in state.faults[:1]:
-        invitation = f"To see a rollback, type /fault {fault.name} before you confirm."
-        console.print(
-            f"{invitation} /fault lists all faults, and what the providers hold.", style="dim", soft_wrap=True
-        )
+    if not state.faults:
+        return
+    invitation = f"To see a rollback, type /fault {state.faults[0].name} before you confirm."
+    console.print(f"{invitation} /fault lists all faults, and what the providers hold.", style="dim", soft_wrap=True)
 
 
 def show_held(state: SimulatorState, console: Console) -> None:

@@ -5,7 +5,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Literal
@@ -23,6 +23,7 @@ from countermand.agents.swarm.lines import Line, load_lines, split_into_pages
 from countermand.agents.swarm.report import Failures, read_failures, read_line, read_report, read_start_state
 from countermand.agents.swarm.state import MAX_CONCURRENCY, EndedAttempt, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.messages import TurnResult
+from countermand.agents.turn.served import ServedGraph
 from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
 from countermand.cli.commands.swarm.report import SwarmProgress, as_csv, as_html, failure_line, status_line
 from countermand.cli.options.graphs import (
@@ -107,6 +108,7 @@ async def run(
     settings = responder.settings
     chosen = responder.choose_model(model)
     responder.start()
+
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
         read = _read(file, responder.tools, encoding, prompt)
@@ -114,22 +116,26 @@ async def run(
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
+
     if dry_run:
         code = await plan_sample(responder, chosen, read.lines, as_json=json_output)
-        return worst([code, *([USAGE] if read.bad else [])])
+        return _counting_invalid_lines(code, read)
+
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
-    ref, _ = split_into_pages(name, read.lines)
+    batch_ref, _ = split_into_pages(name, read.lines)
     # Piped input with an explicit batch id has no file name to compare with other batches.
     file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
     queue = swarms.queue_of_swarms(responder.task_queue)
+
     async with temporal_client(settings) as client:
         if file_name and not again:
-            _confirm(
-                file, await find_duplicates(client, file_name, name, read.lines), len(read.lines), as_json=json_output
-            )
+            # An edited file gets another batch id by default, so its unchanged lines would take effect again.
+            duplicates = await find_duplicates(client, file_name, name, read.lines)
+            _confirm_duplicates(file, duplicates, len(read.lines), as_json=json_output)
+
         state = SwarmState(
-            batch=ref,
+            batch=batch_ref,
             file=file_name,
             model=chosen,
             graph=responder.graph,
@@ -147,9 +153,15 @@ async def run(
         except swarms.SwarmConflict as error:
             raise CommandError(f"{file}: {error}", USAGE) from error
         code = await _watch(client, name, as_json=json_output)
+
     if read.bad and not json_output:
         stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
-    return worst([code, *([USAGE] if read.bad else [])])
+    return _counting_invalid_lines(code, read)
+
+
+def _counting_invalid_lines(code: int, batch: Batch) -> int:
+    """Return the exit code of a batch's sagas, or that for invalid input if the file has bad lines and it is worse."""
+    return worst([code, USAGE]) if batch.bad else code
 
 
 @swarm.command
@@ -166,22 +178,30 @@ async def resume(
 
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
-    responder = choose_responder(graph, team) if graph or team or default_graph() else None
-    if responder:
+    responder = None
+    if graph or team or default_graph():
+        responder = choose_responder(graph, team)
         responder.start()
     settings = responder.settings if responder else Settings()
+
     async with temporal_client(settings) as client:
         start = await read_start_state(client, batch)
-        # Every worker serves the graph of a pack.
-        needed = start.graph if start and start.graph.task_queue else None
-        if needed and not responder:
-            hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, pass --graph or --team"
-            stderr().print(hint, style="yellow", soft_wrap=True)
-        if needed and responder and (needed.task_queue, needed.name) != (responder.task_queue, responder.graph.name):
-            raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
-        queue = swarms.queue_of_swarms((needed and needed.task_queue) or settings.task_queue)
-        await swarms.resume(client, batch, retry=retry_failed, task_queue=queue)
+        task_queue = settings.task_queue
+        # The graph of a pack has no task queue of its own, and needs no check: every worker serves it.
+        if start and start.graph.task_queue:
+            _check_graph_is_served(batch, start.graph, responder)
+            task_queue = start.graph.task_queue
+        await swarms.resume(client, batch, retry=retry_failed, task_queue=swarms.queue_of_swarms(task_queue))
         return await _watch(client, batch, as_json=json_output)
+
+
+def _check_graph_is_served(batch: str, needed: ServedGraph, responder: Responder | None) -> None:
+    """Refuse a graph other than the batch's own. If no graph was named, only warn, since a worker may serve it."""
+    if responder is None:
+        hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, pass --graph or --team"
+        stderr().print(hint, style="yellow", soft_wrap=True)
+    elif needed.task_queue != responder.task_queue or needed.name != responder.graph.name:
+        raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
 
 
 @swarm.command
@@ -239,10 +259,15 @@ async def report(
     """
     async with temporal_client() as client:
         batch_report = await read_report(client, batch)
-    written = {
-        "json": lambda: in_json(batch_report.model_dump_json(indent=2)) + "\n",
-        "csv": lambda: as_csv(batch_report),
-    }.get(form, lambda: as_html(batch_report))()
+
+    match form:
+        case "json":
+            written = in_json(batch_report.model_dump_json(indent=2)) + "\n"
+        case "csv":
+            written = as_csv(batch_report)
+        case "html":
+            written = as_html(batch_report)
+
     if output is None:
         sys.stdout.write(written)
     else:
@@ -251,41 +276,57 @@ async def report(
 
 
 async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
-    """Show the swarm until it ends or pauses; returns the worst line's exit code, with unstarted lines as undone."""
-    lines: Sequence[Line] = ()
-    states: dict[int, int] = {}
+    """Show a swarm until it ends or pauses, then its main causes of failure. Returns the worst line's exit code."""
     start = await read_start_state(client, batch)
-    after_exit = (
-        f"batch {batch} continues only while its graph {start.graph.name} is served: run this command again"
-        if start and start.graph.task_queue
-        else f"batch {batch} continues in the background: see 'countermand swarm status {batch}'"
-    )
+    if start and start.graph.task_queue:
+        after_exit = (
+            f"batch {batch} continues only while its graph {start.graph.name} is served: run this command again"
+        )
+    else:
+        after_exit = f"batch {batch} continues in the background: see 'countermand swarm status {batch}'"
+
     try:
-        with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
-            async with aclosing(swarms.watch(client, batch)) as updates:
-                async for now, ended in updates:
-                    progress.show(now)
-                    lines = lines or await load_lines(client, now.batch)
-                    states = states or dict.fromkeys({*range(len(lines))} - {*now.withdrawn}, COMPENSATED)
-                    states |= {
-                        attempt.place: exit_code_of(attempt.state) for attempt in ended if attempt.place in states
-                    }
-                    if as_json:
-                        await _print_lines(client, batch, lines, ended)
+        codes = await _show_progress(client, batch, as_json=as_json)
     except asyncio.CancelledError:
         stderr().print(after_exit, soft_wrap=True)
         raise
+
     failures = await _main_failures(client, batch)
     if not as_json:
         for failure in failures:
             stderr().print(failure_line(failure), style="yellow", soft_wrap=True)
     elif failures:
         print_json({"failures": [failure.model_dump(mode="json") for failure in failures]})
-    return worst(list(states.values()))
+    return worst(codes)
+
+
+async def _show_progress(client: Client, batch: str, *, as_json: bool) -> list[int]:
+    """Show a swarm's progress until it ends or pauses, and return an exit code for each line that was not withdrawn."""
+    lines: Sequence[Line] = ()
+    code_by_place: dict[int, int] = {}
+    with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
+        async with aclosing(swarms.watch(client, batch)) as updates:
+            async for now, ended in updates:
+                progress.show(now)
+                if not lines:
+                    lines = await load_lines(client, now.batch)
+                if not code_by_place:
+                    # A line that never starts counts as undone, so that a paused batch does not exit with success.
+                    places = set(range(len(lines))).difference(now.withdrawn)
+                    code_by_place = dict.fromkeys(places, COMPENSATED)
+
+                for attempt in ended:
+                    if attempt.place in code_by_place:
+                        code_by_place[attempt.place] = exit_code_of(attempt.state)
+                if as_json:
+                    await _print_lines(client, batch, lines, ended)
+    return list(code_by_place.values())
 
 
 async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended: Sequence[EndedAttempt]) -> None:
-    for line in await bounded_gather(lambda attempt: read_line(client, batch, lines[attempt.place], attempt), ended):
+    """Print the report's line for each attempt that has ended, as JSON."""
+    reported = await bounded_gather(lambda attempt: read_line(client, batch, lines[attempt.place], attempt), ended)
+    for line in reported:
         print_json(line.model_dump(mode="json"))
 
 
@@ -302,7 +343,7 @@ async def _print_status(client: Client, now: SwarmStatus, *, as_json: bool) -> N
         stdout().print(status_line(now), *map(failure_line, failures), sep="\n", soft_wrap=True)
 
 
-def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
+def _confirm_duplicates(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
     """Ask whether to run lines again that another batch already committed.
 
     Raises:
@@ -310,9 +351,14 @@ def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -
     """
     if same is None:
         return
-    ids = ", ".join(line.id for line in same.lines[:_MAX_IDS]) + (", …" if len(same.lines) > _MAX_IDS else "")
+
+    ids = ", ".join(line.id for line in same.lines[:_MAX_IDS])
+    if len(same.lines) > _MAX_IDS:
+        ids += ", …"
     what = f"{file}: {len(same.lines):,} of {lines:,} lines are also in batch {same.batch} ({ids})"
-    if sys.stdin.isatty() and not as_json and _yes(f"{what}. Place them again?"):
+
+    can_ask = sys.stdin.isatty() and not as_json
+    if can_ask and _yes(f"{what}. Place them again?"):
         return
     raise CommandError(
         f"{what}: use --batch {same.batch} to run only the others, or --again to place all; nothing was done", USAGE
@@ -332,6 +378,7 @@ def _nothing_done(file: str, bad: Sequence[BadLine]) -> CommandError:
 
 
 def _count(bad: Sequence[BadLine]) -> str:
+    # A line is listed once for each of its problems.
     return counted(len({line.number for line in bad}), "invalid line")
 
 
@@ -345,7 +392,9 @@ def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None
 
 def _read(file: str, pack: Pack, encoding: str, prompt: str | None) -> Batch:
     try:
-        with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
+        if file == "-":
+            return read_batch(sys.stdin.buffer, pack, name=file, encoding=encoding, prompt=prompt)
+        with Path(file).open("rb") as source:
             return read_batch(source, pack, name=file, encoding=encoding, prompt=prompt)
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
@@ -356,14 +405,15 @@ def _read(file: str, pack: Pack, encoding: str, prompt: str | None) -> Batch:
 
 
 def _stop_after(given: str | None) -> StopAfter | None:
+    """Parse ``--stop-after-failures``: a positive number of lines, such as 20, or a percentage, such as 2.5%."""
     if given is None:
         return None
-    match = re.fullmatch(r"(\d{1,6})|(\d{1,3}(?:\.\d+)?)%", given)
-    lines, percent = (match[1], match[2]) if match else (None, None)
-    if lines and int(lines):
-        return StopAfter(lines=int(lines))
-    if percent and 0 < float(percent) <= 100:  # noqa: PLR2004 - percent
-        return StopAfter(percent=float(percent))
+    if re.fullmatch(r"\d{1,6}", given) and int(given) > 0:
+        return StopAfter(lines=int(given))
+    if re.fullmatch(r"\d{1,3}(\.\d+)?%", given):
+        percent = float(given.removesuffix("%"))
+        if 0 < percent <= 100:  # noqa: PLR2004 - percent
+            return StopAfter(percent=percent)
     raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)
 
 
@@ -384,10 +434,12 @@ async def plan_sample(responder: Responder, model: str, lines: Sequence[Line], *
                 graph=responder.graph,
                 options=options_of(responder.settings),
             )
-            results.append(await chat.plan(line.text, by=local_user()))
-            _show(line, results[-1], as_json=as_json)
+            result = await chat.plan(line.text, by=local_user())
+            results.append(result)
+            _show_plan(line, result, as_json=as_json)
+
     code = worst([exit_code_of(result.saga.state) for result in results])
-    # A run that has failed has stopped early, and so has cost too little.
+    # A sample that has failed has stopped early, so an estimate from it would be too low.
     costs = _estimate(results, len(lines)) if code == COMMITTED else None
     if as_json:
         print_json({"requests": len(lines), "planned": len(results), "estimate": costs})
@@ -400,7 +452,7 @@ async def plan_sample(responder: Responder, model: str, lines: Sequence[Line], *
     return code
 
 
-def _show(line: Line, result: TurnResult, *, as_json: bool) -> None:
+def _show_plan(line: Line, result: TurnResult, *, as_json: bool) -> None:
     if as_json:
         fields = result.model_dump(mode="json", include={"plan", "usage", "saga"})
         print_json({"number": line.number, "id": line.id, "text": line.text, **fields})
@@ -416,23 +468,34 @@ def _show(line: Line, result: TurnResult, *, as_json: bool) -> None:
 
 def _estimate(sample: Sequence[TurnResult], requests: int) -> JsonObject:
     """Estimate, in words, what each model and the steps would cost if all requests were like the sample."""
-    factor, models, prices = Decimal(requests) / len(sample), dict[str, Usage](), Counter[str]()
+    usage_by_model: dict[str, Usage] = {}
+    price_by_currency = Counter[str]()
     for result in sample:
         for model, usage in result.usage.items():
-            models[model] = models.get(model, Usage()).plus(usage)
-        for price in filter(None, (step.price for step in result.plan)):
-            prices[price.currency] += price.amount
-    costs = {f"model {model}": _times(usage, factor) for model, usage in models.items()}
-    money = " and ".join(in_major_units(round(amount * factor), currency) for currency, amount in prices.items())
-    return {
-        **(costs or {"models": "no call was seen"}),
-        "steps": f"about {money}, by the prices that tools declare" if money else "no tool has declared a price",
-    }
+            usage_by_model[model] = usage_by_model.get(model, Usage()).plus(usage)
+        for step in result.plan:
+            if step.price:
+                price_by_currency[step.price.currency] += step.price.amount
+
+    factor = Decimal(requests) / len(sample)
+    estimate: JsonObject = {f"model {model}": _scaled_usage(usage, factor) for model, usage in usage_by_model.items()}
+    if not estimate:
+        estimate["models"] = "no call was seen"
+
+    amounts = [in_major_units(round(amount * factor), currency) for currency, amount in price_by_currency.items()]
+    if amounts:
+        estimate["steps"] = f"about {' and '.join(amounts)}, by the prices that tools declare"
+    else:
+        estimate["steps"] = "no tool has declared a price"
+    return estimate
 
 
-def _times(usage: Usage, factor: Decimal) -> str:
-    calls, tokens = round(usage.requests * factor), round((usage.input_tokens + usage.output_tokens) * factor)
-    cost = usage.cost and usage.cost.model_copy(update={"amount": usage.cost.amount * factor})
-    return (
-        f"about {counted(calls, 'call')}, {f'{tokens:,}' if tokens else 'uncounted'} tokens, {cost or 'price unknown'}"
-    )
+def _scaled_usage(usage: Usage, factor: Decimal) -> str:
+    """Describe a model's usage multiplied by a factor: its calls, its tokens and its cost."""
+    calls = round(usage.requests * factor)
+    tokens = round((usage.input_tokens + usage.output_tokens) * factor)
+    shown_tokens = f"{tokens:,}" if tokens else "uncounted"
+    cost = "price unknown"
+    if usage.cost:
+        cost = str(usage.cost.model_copy(update={"amount": usage.cost.amount * factor}))
+    return f"about {counted(calls, 'call')}, {shown_tokens} tokens, {cost}"

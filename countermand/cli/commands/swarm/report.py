@@ -5,7 +5,7 @@ import html
 import io
 from collections.abc import Iterable, Sequence
 from time import monotonic
-from typing import Self
+from typing import NamedTuple, Self
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -61,13 +61,22 @@ BAR_WIDTH = 24
 _BETWEEN_LINES = 5.0
 """Seconds between two lines of progress in a pipe."""
 
-_STATES = (
-    (Ending.COMMITTED, "committed", "green"),
-    (Ending.KEPT, "failed and kept", "yellow"),
-    (Ending.NO_EFFECT, "no effect", "yellow"),
-    (Ending.COMPENSATED, "compensated", "yellow"),
-    (Ending.COMPENSATING, "left rolling back", "yellow"),
-    (Ending.NEEDS_ATTENTION, "need attention", "red"),
+
+class _StateLabel(NamedTuple):
+    """How the progress names and colours the lines with one ending."""
+
+    state: Ending
+    name: str
+    colour: str
+
+
+_STATE_LABELS = (
+    _StateLabel(Ending.COMMITTED, "committed", "green"),
+    _StateLabel(Ending.KEPT, "failed and kept", "yellow"),
+    _StateLabel(Ending.NO_EFFECT, "no effect", "yellow"),
+    _StateLabel(Ending.COMPENSATED, "compensated", "yellow"),
+    _StateLabel(Ending.COMPENSATING, "left rolling back", "yellow"),
+    _StateLabel(Ending.NEEDS_ATTENTION, "need attention", "red"),
 )
 
 
@@ -80,16 +89,31 @@ def as_csv(report: SwarmReport) -> str:
     rows = csv.writer(out, lineterminator="\n")
     rows.writerow(_COLUMNS)
     for line in report.lines:
-        currency = next(iter(line.taken), "")
-        row = [
-            line.number, line.id, line.saga, line.attempt, line.state, line.seconds, line.taken.get(currency, 0),
-            line.returned.get(currency, 0), currency, line.tool, line.cause.kind if line.cause else "",
-            line.cause.message if line.cause else "", "; ".join(left.message for left in line.residuals), line.text,
-            line.said,
-        ]  # fmt: skip
-        # Text is untrusted; numbers remain numbers.
-        rows.writerow([csv_cell(value) if isinstance(value, str) else value for value in row])
+        # Text is untrusted, and is escaped. Numbers remain numbers.
+        rows.writerow([csv_cell(value) if isinstance(value, str) else value for value in _csv_values(line)])
     return out.getvalue()
+
+
+def _csv_values(line: ReportLine) -> list[object]:
+    """Return a line's values in the order of ``_COLUMNS``. A row has room for only one currency: the first."""
+    currency = next(iter(line.taken), "")
+    return [
+        line.number,
+        line.id,
+        line.saga,
+        line.attempt,
+        line.state,
+        line.seconds,
+        line.taken.get(currency, 0),
+        line.returned.get(currency, 0),
+        currency,
+        line.tool,
+        line.cause.kind if line.cause else "",
+        line.cause.message if line.cause else "",
+        "; ".join(residual.message for residual in line.residuals),
+        line.text,
+        line.said,
+    ]
 
 
 def as_html(report: SwarmReport) -> str:
@@ -108,14 +132,7 @@ def as_html(report: SwarmReport) -> str:
         "<h2>Not undone</h2>",
         _residuals(report.lines),
         "<h2>Lines that did not commit</h2>",
-        _table(
-            ("line", "saga", "state", "reason"),
-            [
-                (line.number, Code(line.saga), line.state, line.cause.message if line.cause else line.said)
-                for line in report.lines
-                if line.state is not Ending.COMMITTED
-            ],
-        ),
+        _uncommitted(report.lines),
     ]
     head = f'<meta charset="utf-8"><title>{title}</title><meta name="viewport" content="width=device-width">'
     body = "\n".join(parts)
@@ -123,31 +140,35 @@ def as_html(report: SwarmReport) -> str:
 
 
 def _outcomes(report: SwarmReport) -> str:
+    """Return the HTML for the batch's size and time, and for the shares of its outcomes as a bar and as a table."""
     total = report.total.lines + report.waiting
     when = ""
     if report.began and report.ended:
-        took = str(report.ended - report.began).partition(".")[0]
+        took = str(report.ended - report.began).partition(".")[0]  # Without the microseconds.
         when = f", {report.began:%Y-%m-%d %H:%M:%S} to {report.ended:%Y-%m-%d %H:%M:%S} UTC ({took})"
-    present = {state: report.states[state] for state in _COLOURS if state in report.states}
-    bars = "".join(
-        f'<div style="background:{_COLOURS[state]};flex:{sums.lines}"></div>' for state, sums in present.items()
-    )
-    bars += f'<div style="background:#8884;flex:{report.waiting}"></div>' if report.waiting else ""
-    rows = [(state, *_row(sums, total)) for state, sums in present.items()]
-    waiting = (
-        [("unfinished", f"{report.waiting:,}", _share(report.waiting, total), "", "", "")] if report.waiting else []
-    )
-    # Only tools that declare their amounts are counted.
-    header = ("outcome", "lines", "share")
-    header += ("charged", "refunded", "net") if report.total.taken or report.total.returned else ()
-    totals = ("all", f"{total:,}", "", *_row(report.total, total)[2:])
-    table = _table(header, [row[: len(header)] for row in (*rows, *waiting, totals)])
-    return f'<p>{total:,} lines{when}</p><div class="bar">{bars}</div>{table}'
+
+    segments: list[str] = []
+    rows: list[tuple[str, ...]] = []
+    for state, colour in _COLOURS.items():
+        if state in report.states:
+            sums = report.states[state]
+            segments.append(f'<div style="background:{colour};flex:{sums.lines}"></div>')
+            rows.append((state, f"{sums.lines:,}", _share(sums.lines, total), *_money_cells(sums)))
+    if report.waiting:
+        segments.append(f'<div style="background:#8884;flex:{report.waiting}"></div>')
+        rows.append(("unfinished", f"{report.waiting:,}", _share(report.waiting, total), "", "", ""))
+    rows.append(("all", f"{total:,}", "", *_money_cells(report.total)))
+
+    header = ["outcome", "lines", "share"]
+    # Only tools that declare their amounts are counted, so columns that said "nothing" could be untrue.
+    if report.total.taken or report.total.returned:
+        header += ["charged", "refunded", "net"]
+    table = _table(header, [row[: len(header)] for row in rows])
+    return f'<p>{total:,} lines{when}</p><div class="bar">{"".join(segments)}</div>{table}'
 
 
-def _row(sums: Sums, total: int) -> tuple[str, ...]:
-    amounts = (sums.taken, sums.returned, sums.net_taken)
-    return f"{sums.lines:,}", _share(sums.lines, total), *(money(amount) for amount in amounts)
+def _money_cells(sums: Sums) -> tuple[str, str, str]:
+    return money(sums.taken), money(sums.returned), money(sums.net_taken)
 
 
 def _share(lines: int, total: int) -> str:
@@ -158,17 +179,27 @@ def _histogram(seconds: Sequence[float]) -> str:
     """The sagas' durations in bars of equal width, from zero to the longest."""
     if not seconds:
         return "<p>No line has finished.</p>"
+
     top = max(seconds) or 1.0
     counts = [0] * BINS
-    for second in seconds:
-        counts[min(int(second / top * BINS), BINS - 1)] += 1
+    for duration in seconds:
+        # The longest duration is on the upper edge of the last bin, and belongs to that bin.
+        index = min(int(duration / top * BINS), BINS - 1)
+        counts[index] += 1
     most = max(counts)
-    bars = "".join(
-        f'<rect x="{10 + n * 39}" y="{170 - count / most * 150:.1f}" width="35" height="{count / most * 150:.1f}" '
-        f'fill="#3b6ea8"><title>{n * top / BINS:.2f} to {(n + 1) * top / BINS:.2f} s: {count:,}</title></rect>'
-        for n, count in enumerate(counts)
-        if count
-    )
+
+    # In the picture's 800 by 200 units, the axis is at y = 170, the tallest bar is 150 high, and bars are 39 apart.
+    bars = ""
+    for index, count in enumerate(counts):
+        if not count:
+            continue
+        height = count / most * 150
+        label = f"{index * top / BINS:.2f} to {(index + 1) * top / BINS:.2f} s: {count:,}"
+        bars += (
+            f'<rect x="{10 + index * 39}" y="{170 - height:.1f}" width="35" height="{height:.1f}" fill="#3b6ea8">'
+            f"<title>{label}</title></rect>"
+        )
+
     middle = sorted(seconds)[len(seconds) // 2]
     return (
         f'<svg viewBox="0 0 800 200" role="img" aria-label="Durations of sagas">{bars}'
@@ -179,12 +210,22 @@ def _histogram(seconds: Sequence[float]) -> str:
 
 
 def _residuals(lines: Iterable[ReportLine]) -> str:
-    rows = [
-        (line.number, left.message, Code(f"countermand saga resolve {line.saga} {left.step_no} --retry"))
-        for line in lines
-        for left in line.residuals
-    ]
+    rows: list[tuple[object, ...]] = []
+    for line in lines:
+        for residual in line.residuals:
+            command = Code(f"countermand saga resolve {line.saga} {residual.step_no} --retry")
+            rows.append((line.number, residual.message, command))
     return _table(("line", "effect", "undo it with"), rows)
+
+
+def _uncommitted(lines: Iterable[ReportLine]) -> str:
+    rows: list[tuple[object, ...]] = []
+    for line in lines:
+        if line.state is not Ending.COMMITTED:
+            # A line without effect has no cause. The agent's answer then says why.
+            reason = line.cause.message if line.cause else line.said
+            rows.append((line.number, Code(line.saga), line.state, reason))
+    return _table(("line", "saga", "state", "reason"), rows)
 
 
 class Code(str):
@@ -194,16 +235,16 @@ class Code(str):
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+    """Return an HTML table with escaped cells. Columns of numbers get the class ``n``, which aligns them right."""
     if not rows:
         return "<p>None.</p>"
-    classes = [' class="n"' if title in _NUMERIC_COLUMNS else "" for title in head]
-    titles = "".join(f"<th{kind}>{title}</th>" for title, kind in zip(head, classes, strict=True))
-    body = "".join(
-        "<tr>"
-        + "".join(f"<td{kind}>{_cell_of(value)}</td>" for value, kind in zip(row, classes, strict=True))
-        + "</tr>"
-        for row in rows
-    )
+
+    attributes = [' class="n"' if title in _NUMERIC_COLUMNS else "" for title in head]
+    titles = "".join(f"<th{attribute}>{title}</th>" for title, attribute in zip(head, attributes, strict=True))
+    body = ""
+    for row in rows:
+        cells = [f"<td{attribute}>{_cell_of(value)}</td>" for value, attribute in zip(row, attributes, strict=True)]
+        body += f"<tr>{''.join(cells)}</tr>"
     return f'<div class="wide"><table><tr>{titles}</tr>{body}</table></div>'
 
 
@@ -240,9 +281,12 @@ class SwarmProgress:
         self._batch = batch
         self._quiet = quiet
         self._last: SwarmStatus | None = None
-        self._printed = monotonic()
-        self._printed_ended = 0
-        self._began: tuple[float, int] | None = None
+        # When the last line was printed in a pipe, and how many sagas had ended by then.
+        self._printed_at = monotonic()
+        self._ended_when_printed = 0
+        # The same for the first status that was shown, from which the pace is measured.
+        self._first_shown_at: float | None = None
+        self._ended_at_first = 0
         self._live = Live(console=console, auto_refresh=False, transient=True)
 
     def __enter__(self) -> Self:
@@ -258,17 +302,26 @@ class SwarmProgress:
             self._console.print(status_line(self._last), soft_wrap=True)
 
     def show(self, now: SwarmStatus) -> None:
-        """Update the progress."""
-        pauses = now.paused and now.paused != (self._last.paused if self._last else "")
-        waits = now.pending and not (self._last and self._last.pending)
-        is_due = monotonic() - self._printed >= _BETWEEN_LINES and now.ended != self._printed_ended
+        """Update the bar on a terminal. In a pipe, print a line if there is news."""
+        has_news = self._has_news(now)
         self._last = now
         if self._live.is_started:
             self._live.update(Group(self._bar(now), _counts(now)), refresh=True)
-        elif (pauses or waits or is_due) and not self._quiet:
-            self._printed = monotonic()
-            self._printed_ended = now.ended
+        elif has_news and not self._quiet:
+            self._printed_at = monotonic()
+            self._ended_when_printed = now.ended
             self._console.print(status_line(now), soft_wrap=True)
+
+    def _has_news(self, now: SwarmStatus) -> bool:
+        """Whether the swarm has just paused or begun to wait, or has progressed and the last line is old enough."""
+        earlier_pause = self._last.paused if self._last else ""
+        if now.paused and now.paused != earlier_pause:
+            return True
+        was_waiting = self._last is not None and bool(self._last.pending)
+        if now.pending and not was_waiting:
+            return True
+        has_progressed = now.ended != self._ended_when_printed
+        return has_progressed and monotonic() - self._printed_at >= _BETWEEN_LINES
 
     def _bar(self, now: SwarmStatus) -> Table:
         bar = ProgressBar(total=now.lines, completed=now.ended, width=BAR_WIDTH)
@@ -278,21 +331,31 @@ class SwarmProgress:
 
     def _pace(self, now: SwarmStatus) -> str:
         """Lines per second since this command started watching, and the remaining time at that rate."""
-        if self._began is None:
-            self._began = monotonic(), now.ended
-        since, before = self._began
-        done = now.ended - before
+        if self._first_shown_at is None:
+            self._first_shown_at = monotonic()
+            self._ended_at_first = now.ended
         if now.paused:
             return "paused"
-        if not done:
+        ended_since = now.ended - self._ended_at_first
+        if not ended_since:
             return ""
-        rate = done / (monotonic() - since)
-        left = round((now.lines - now.ended) / rate)
-        hours, minutes = divmod(left // 60, 60)
-        return f"{rate:.1f} per second, {f'{hours}:{minutes:02}' if hours else minutes}:{left % 60:02} left"
+
+        rate = ended_since / (monotonic() - self._first_shown_at)
+        seconds_left = round((now.lines - now.ended) / rate)
+        return f"{rate:.1f} per second, {_as_clock(seconds_left)} left"
+
+
+def _as_clock(duration: int) -> str:
+    """Format a number of seconds as 2:05, or as 1:02:05."""
+    minutes, seconds = divmod(duration, 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours}:{minutes:02}:{seconds:02}"
+    return f"{minutes}:{seconds:02}"
 
 
 def _running(now: SwarmStatus) -> str:
+    """Say how many sagas are running. Those that wait for a provider are counted apart, with one as an example."""
     if not now.pending:
         return f"{now.running} running"
     saga, wait = next(iter(now.pending.items()))
@@ -300,15 +363,17 @@ def _running(now: SwarmStatus) -> str:
     return f"{active} running, {len(now.pending)} waiting ({saga}: {one_line(wait.message)})"
 
 
-def _shown_states(now: SwarmStatus) -> list[tuple[Ending, str, str]]:
-    return [row for row in _STATES if row[0] is Ending.COMMITTED or now.states.get(row[0])]
+def _shown_states(now: SwarmStatus) -> list[_StateLabel]:
+    """Return the endings that some line has. "Committed" is shown even if it is zero."""
+    return [label for label in _STATE_LABELS if label.state is Ending.COMMITTED or now.states.get(label.state)]
 
 
 def _counts(now: SwarmStatus) -> Text:
     shown = Text()
-    for state, name, colour in _shown_states(now):
-        count = now.states.get(state, 0)
-        shown.append(f"{count:,} {name}", style=colour if count else "dim").append("  ")
+    for label in _shown_states(now):
+        count = now.states.get(label.state, 0)
+        shown.append(f"{count:,} {label.name}", style=label.colour if count else "dim")
+        shown.append("  ")
     return shown.append(", ".join(_totals(now)))
 
 
@@ -317,7 +382,9 @@ def _totals(now: SwarmStatus) -> list[str]:
 
     Zero is left out: only tools that declare their amounts are counted, so "nothing charged" could be untrue.
     """
-    return [f"{money(now.taken)} charged", f"{money(now.returned)} refunded"] if now.taken or now.returned else []
+    if not now.taken and not now.returned:
+        return []
+    return [f"{money(now.taken)} charged", f"{money(now.returned)} refunded"]
 
 
 def status_line(now: SwarmStatus) -> str:
@@ -325,13 +392,13 @@ def status_line(now: SwarmStatus) -> str:
     parts = [
         f"{now.ended:,} of {now.lines:,} ended",
         _running(now),
-        *(f"{now.states.get(state, 0):,} {name}" for state, name, _ in _shown_states(now)),
+        *(f"{now.states.get(label.state, 0):,} {label.name}" for label in _shown_states(now)),
         *_totals(now),
     ]
-    why = "cancelled" if now.cancelled else now.paused and f"paused: {now.paused}"
     if now.states.get(Ending.NO_EFFECT):
         parts.append(f"see the agent's answers with 'countermand swarm report {now.batch.id}'")
-    if why:
+    if now.cancelled or now.paused:
+        why = "cancelled" if now.cancelled else f"paused: {now.paused}"
         retry = " --retry-failed" if now.stopped else ""
         parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}{retry}'")
     return ", ".join(parts)
