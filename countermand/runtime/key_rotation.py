@@ -113,13 +113,12 @@ async def read_key_use(client: Client, settings: Settings) -> KeyUse:
 
     earlier = f"StartTime < '{rotated.isoformat()}'"
     running = client.list_workflows(f"{earlier} AND ExecutionStatus = 'Running'", limit=_WORKFLOWS_SHOWN)
+    running_ids = [run.id async for run in running]
+    # A few runs suffice, because Temporal lists the most recently closed first.
     closed = client.list_workflows(f"{earlier} AND ExecutionStatus != 'Running'", limit=_WORKFLOWS_SHOWN)
+    close_times = [run.close_time or run.start_time async for run in closed]
     return KeyUse(
-        values=values,
-        rotated=rotated,
-        running=tuple([run.id async for run in running]),
-        # A few runs suffice, because Temporal lists the most recently closed first.
-        last_closed=max([run.close_time or run.start_time async for run in closed], default=None),
+        values=values, rotated=rotated, running=tuple(running_ids), last_closed=max(close_times, default=None)
     )
 
 

@@ -323,13 +323,13 @@ def sort_heads(
     binding: list[TreeHead] = []
     lost: dict[int, list[TreeHead]] = {leaf: [] for leaf in restores}
     # The restores that, as far as the heads have been read, have not happened yet.
-    upcoming = sorted(restores)
+    upcoming: list[int] = sorted(restores)
     for head in published:
         is_in_log = roots.get(head.size) == head.root
         if is_in_log:
             upcoming = [leaf for leaf in upcoming if leaf >= head.size]
 
-        excusing = [leaf for leaf in upcoming if head.size > leaf and head.time < restores[leaf].time]
+        excusing: list[int] = [leaf for leaf in upcoming if head.size > leaf and head.time < restores[leaf].time]
         if excusing:
             lost[excusing[0]].append(head)
         else:

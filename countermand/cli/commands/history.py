@@ -9,6 +9,7 @@ from cyclopts import App, Parameter
 from countermand.agents.packs import load_tools
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 from countermand.testing.histories.divergences import ADVICE, find_divergences
@@ -66,7 +67,10 @@ async def replay(
     workflows = [_workflow_named(name) for name in workflow or []]
     results = {str(path): await find_divergences(load_histories(path), tools, workflows) for path in paths}
     if json_output:
-        print_json({path: [divergence.model_dump(mode="json") for divergence in results[path]] for path in results})
+        by_path: JsonObject = {}
+        for path, divergences in results.items():
+            by_path[path] = [divergence.model_dump(mode="json") for divergence in divergences]
+        print_json(by_path)
     else:
         for path, divergences in results.items():
             stdout().print(f"{path}: {'differs' if divergences else 'same'}", soft_wrap=True)

@@ -278,7 +278,7 @@ def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team)
     team.confirm(preview, by="grace")
 
     with read_log(team.sagas.settings.state_folder / LOG_FILE) as log:
-        written = repr([leaf.records for leaf in log.leaves_of(saga)])
+        written = repr([leaf.entry_rows for leaf in log.leaves_of(saga)])
     assert all(text in written for text in ("operator:ada", "operator:grace", preview.id, "selection"))
 
 

@@ -29,7 +29,7 @@ def private_order() -> list[Entry]:
 def stored_args(trail: Trail) -> str:
     with read_log(trail.path) as reader:
         (leaf,) = reader.leaves_of(SAGA)
-    (step,) = (entry for entry in read_entries(body for _, body in leaf.records) if isinstance(entry, StepEntry))
+    (step,) = (entry for entry in read_entries(body for _, body in leaf.entry_rows) if isinstance(entry, StepEntry))
     return step.args
 
 
