@@ -45,9 +45,10 @@ class EffectOptions(ToolOptions, total=False):
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
         refusals: What means "no effect", besides ``ToolRefused``: exception classes, and functions that take a result.
             An error of such a class is a refusal, unless it carries an HTTP status of 500 or more. A ``ToolException``
-            is judged by its cause. One without a cause is presumed to be a refusal, except with ``refusals=()`` or from
-            an MCP tool; an undo by key runs all the same. A result is a refusal if a function returns True for it, and
-            otherwise a success. Without any function, the outcome of a result that looks like an error is unknown.
+            is judged by its cause. One without a cause is presumed to be a refusal, unless it is from an MCP tool or
+            ``refusals`` has no class, as in ``refusals=()``; an undo by key runs all the same. A result is a refusal if
+            a function returns True for it, and otherwise a success. Without any function, the outcome of a result that
+            looks like an error is unknown.
         interrupts_first: The tool has no effect before its last ``interrupt()``. Without this, a call that interrupts
             its graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still

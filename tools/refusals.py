@@ -22,8 +22,8 @@ class Refusals:
     """The members of the option, sorted by their kind.
 
     Attributes:
-        errors: The exception classes. None if the option says nothing about errors, because it is omitted or has only
-            functions. An empty tuple says that no error is a refusal, not even a ``ToolException`` without a cause.
+        errors: The exception classes; None if the option is omitted. An empty tuple says that no error is a refusal,
+            not even a ``ToolException`` without a cause.
         result_checks: The functions. If there are any, they replace the guess whether a result looks like an error.
     """
 
@@ -46,8 +46,6 @@ class Refusals:
             else:
                 result_checks.append(_as_result_check(cast("object", member)))
 
-        if result_checks and not errors:
-            return cls(None, tuple(result_checks))
         return cls(tuple(errors), tuple(result_checks))
 
     def include_result(self, result: object) -> bool:

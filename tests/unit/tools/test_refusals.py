@@ -55,7 +55,7 @@ async def outcome_of(answer: str | Exception, refusals: object) -> type[Exceptio
         ([is_declined], "Error log booked", None),
         ([CardError], "Error log booked", ToolUnavailable),
         (None, ToolException("too much"), PresumedRefusal),
-        ([is_declined], ToolException("too much"), PresumedRefusal),
+        ([is_declined], ToolException("too much"), ToolUnavailable),
         ({CardError}, ToolException("too much"), PresumedRefusal),
         ([], ToolException("too much"), ToolUnavailable),
     ],
