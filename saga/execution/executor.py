@@ -256,6 +256,7 @@ class Executor:
             await workflow.wait_condition(lambda: not self._undoing.locked())
 
     async def _undo_to(self, step_no: int) -> None:
+        """Go back to a savepoint. The saga fails unless every step that it undoes is then known to be gone."""
         self.check_open()
         self._check_savepoint(step_no)
         if conflict := await self._conflict_after_reset(f"undo_to {step_no}"):

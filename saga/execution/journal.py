@@ -235,6 +235,7 @@ class InFlight:
         self._bytes.pop(step, None)
 
     def _fits(self, size: int) -> bool:
+        """Whether there is room for a call of this size."""
         # A call that is over the limit by itself would otherwise wait forever.
         is_alone = not self._bytes
         return is_alone or sum(self._bytes.values()) + size <= IN_FLIGHT_BYTES

@@ -96,6 +96,7 @@ async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
 
 
 def _with_undo_begun(step: RecordedStep) -> RecordedStep:
+    """The step with an undo under way, unless it has one already. This stands for a recovery that is running."""
     if step.compensation is not Compensation.NONE:
         return step
     return step.model_copy(update={"compensation": Compensation.PENDING})
