@@ -98,13 +98,14 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
     permissions = GRANTS[user.role]
     # Temporal's page and the simulator are shared by all tenants, so only the default tenant's operators get them.
     runs_the_site = Permission.OPERATE in permissions and user.tenant == ANONYMOUS.tenant
+    writes = [name for name in sorted(pack.keys() & graph.tools) if pack[name].effect != Effect.READ]
     return {
         **user.model_dump(mode="json"),
         "permissions": list(permissions),
         "temporal": site.temporal_ui if runs_the_site else None,
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
-        "tools": [name for name in sorted(pack.keys() & graph.tools) if pack[name].effect != Effect.READ],
+        "tools": [*writes],
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
         "plans": graph.takes_model,
         "examples": [*pack.examples],

@@ -53,7 +53,9 @@ class ReplayOptions:
                 known = ", ".join(sorted(bundle.tools))
                 raise OptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
         # A file alone must not make a tool run: either the user or the graph's code has to allow it.
-        steering = {name for name in bundle.runs.part_of_graph if any(fnmatchcase(name, read) for read in reads)}
+        steering: set[str] = set()
+        for pattern in reads:
+            steering.update(name for name in bundle.runs.part_of_graph if fnmatchcase(name, pattern))
         real = RealTools(["*"] if self.record else self.real, steering)
 
         needed = sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)})
