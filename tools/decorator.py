@@ -273,7 +273,7 @@ def restorable(
     reader = _as_reader(read)
     writable: Collection[str] | None = None
     if _is_langchain_tool(write):
-        from countermand.tools.langchain.saga_tool import as_writer  # noqa: PLC0415 - as in ``Decorator``
+        from countermand.tools.langchain.as_functions import as_writer  # noqa: PLC0415 - as in ``Decorator``
 
         writable = cast("BaseTool", write).args.keys()
         write = as_writer(cast("BaseTool", write), reader, version)
@@ -299,7 +299,7 @@ def _is_langchain_tool(given: object) -> bool:
 def _as_function(given: "Function | BaseTool") -> Function:
     if not _is_langchain_tool(given):
         return cast("Function", given)
-    from countermand.tools.langchain.saga_tool import as_function  # noqa: PLC0415 - as in ``Decorator``
+    from countermand.tools.langchain.as_functions import as_function  # noqa: PLC0415 - as in ``Decorator``
 
     return as_function(cast("BaseTool", given))
 
@@ -307,7 +307,7 @@ def _as_function(given: "Function | BaseTool") -> Function:
 def _as_reader(given: "Function | BaseTool") -> Function:
     if not _is_langchain_tool(given):
         return cast("Function", given)
-    from countermand.tools.langchain.saga_tool import as_reader  # noqa: PLC0415 - as in ``Decorator``
+    from countermand.tools.langchain.as_functions import as_reader  # noqa: PLC0415 - as in ``Decorator``
 
     return as_reader(cast("BaseTool", given))
 

@@ -29,7 +29,8 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
-from countermand.tools.langchain.saga_tool import Invocation, code_of, parse
+from countermand.tools.langchain.internals import code_of, parse
+from countermand.tools.langchain.saga_tool import Invocation
 
 _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 """The fields of an agent's state that differ when LangGraph runs a task again."""

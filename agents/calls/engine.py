@@ -47,7 +47,13 @@ from countermand.saga.model.retries import ADMISSION_TIMEOUT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.model.types import JsonObject, SagaOptions, StepContext
-from countermand.tools.langchain.call_context import CallContext, Listed, application_loop, captured_contexts
+from countermand.tools.langchain.call_context import (
+    CallContext,
+    CapturedContexts,
+    Listed,
+    application_loop,
+    captured_contexts,
+)
 from countermand.tools.langchain.saga_tool import Definition
 
 if TYPE_CHECKING:
@@ -225,7 +231,7 @@ class ToolActivities:
         """Give the tool's functions in this activity the application's event loop, and the contexts of its calls."""
         application_loop.set(self.loop)
         saga_id = saga_id_of(activity.info().workflow_id or "")
-        captured_contexts.set((self.contexts.get(saga_id, {}), self.listed))
+        captured_contexts.set(CapturedContexts(self.contexts.get(saga_id, {}), self.listed))
 
     def tool_for(self, workflow_id: str, name: str) -> AnyTool | None:
         """The tool with which this process undoes a saga's steps: the one that it has called, or the application's."""

@@ -30,8 +30,9 @@ from countermand.saga.model.types import Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
+from countermand.tools.langchain.internals import is_async
 from countermand.tools.langchain.results import ExternalResult
-from countermand.tools.langchain.saga_tool import Invocation, is_async
+from countermand.tools.langchain.saga_tool import Invocation
 
 
 class RunningTool(NamedTuple):

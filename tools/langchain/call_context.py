@@ -1,19 +1,22 @@
 """Restores a call's context variables and ``configurable`` for undos, probes, queued calls and calls from scripts.
 
-Applications keep their tenant there, and an undo that got the default would report success for another tenant. The
-process that made a call has all its values. They may be secrets, so another process gets only those that the
-application lists, and the entries of the ``configurable`` that equal the principal's user or tenant. For any other
-entry it gets a placeholder whose use fails the undo.
+Suppose that an application keeps its tenant in a context variable, and that ``book`` and its undo both read it. The
+undo runs later, in an activity. If it got the variable's default, it would report success for another tenant.
+
+The process that made a call has captured all its values, and restores them. Another process has only what the saga has
+recorded. The values may be secrets, so the saga records only those that the application lists in ``undo_context``, and
+the entries of the ``configurable`` that equal the principal's user or tenant. For any other entry, the other process
+gets a placeholder whose use fails the undo.
 """
 
 import asyncio
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, Self, TypeVar, cast
@@ -37,6 +40,10 @@ Listed = tuple[ContextVar[Any] | str, ...]
 """The context variables, and the names in a ``configurable``, whose values a saga records."""
 
 _SETTING = "configurable."
+"""Precedes the name of a ``configurable``'s entry in the record, to tell it from a context variable."""
+
+_NOT_RECORDED = ""
+"""The recorded text of an entry whose value may be a secret. No JSON text is empty."""
 
 application_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("application_loop", default=None)
 
@@ -45,91 +52,157 @@ _BLOCKED_AFTER = 1.0
 
 
 @dataclass(frozen=True)
+class _HeldResult:
+    """The object that a call has returned, and its JSON at that moment, by which a later mutation is detected."""
+
+    value: object
+    json_when_returned: JsonValue
+
+
+@dataclass
 class CallContext:
     """The context variables of a call, the application's entries of its ``configurable``, and what it has returned."""
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
-    _held: list[tuple[object, JsonValue]] = field(default_factory=list[tuple[object, JsonValue]])
+    _held: _HeldResult | None = None
 
     def hold(self, result: object) -> None:
         """Keep the call's result for its undo: no record is as exact as the object itself."""
-        self._held[:] = [(result, as_json(result))]
+        self._held = _HeldResult(result, as_json(result))
 
     def held(self) -> list[object]:
-        """Return ``[result]``, or ``[]`` if none is held, it was mutated, or this is a check after an undo."""
-        unchanged = [result for result, shown in self._held if as_json(result) == shown]
-        return unchanged if unchanged and not activity.info().activity_id.endswith(":check") else []
+        """Return ``[result]`` if the undo should get the object that the call returned, and ``[]`` for the record.
+
+        The list is needed because the result itself may be None.
+        """
+        held = self._held
+        if held is None:
+            return []
+        if as_json(held.value) != held.json_when_returned:
+            # The application has mutated the object, which may no longer describe the effect.
+            return []
+        # A check after an undo looks for the effect of a late attempt, which may differ from the one in the result.
+        is_check_after_undo = activity.info().activity_id.endswith(":check")
+        return [] if is_check_after_undo else [held.value]
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
         """Capture the calling code's context, except its graph run and transaction, which will have ended."""
-        of_run, settings = (block_scope, var_child_runnable_config), config.get("configurable", {})
-        return cls(
-            {variable: value for variable, value in copy_context().items() if variable not in of_run},
-            {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))},
-        )
+        of_run = (block_scope, var_child_runnable_config)
+        variables = {variable: value for variable, value in copy_context().items() if variable not in of_run}
+
+        # The entries with these prefixes are LangGraph's and our own.
+        configurable = config.get("configurable", {})
+        settings = {name: value for name, value in configurable.items() if not name.startswith(("__", "checkpoint_"))}
+        return cls(variables, settings)
 
     def recorded(self, listed: Listed, principal: Principal) -> RecordedContext:
         """Return the values that the saga records. Raises ``ToolDeclarationError`` if a listed one is not a scalar."""
-        values = {variable.name: _as_json(variable.name, value) for variable, value in self._listed(listed)}
+        texts: dict[str, str] = {}
+        for variable, value in self.variables.items():
+            if variable in listed:
+                texts[variable.name] = _as_json(variable.name, value)
+
         for name, value in self.settings.items():
-            if value is not None:
-                known = name in listed or (type(value) is str and value in {principal.user, principal.tenant})
-                values[f"{_SETTING}{name}"] = _as_json(name, value) if known else ""
-        return tuple(sorted(values.items()))
+            if value is None:
+                continue
+            # The saga records the principal anyway, so such a value is no secret.
+            is_of_principal = type(value) is str and value in {principal.user, principal.tenant}
+            if name in listed or is_of_principal:
+                texts[_SETTING + name] = _as_json(name, value)
+            else:
+                texts[_SETTING + name] = _NOT_RECORDED
+        return tuple(sorted(texts.items()))
 
     @classmethod
     def restored(cls, recorded: RecordedContext, listed: Listed) -> Self:
         """Rebuild a call's context in another process. Raises ``ToolUnavailable`` for an unlisted variable."""
-        values = {name: json.loads(text) if text else _unknown(name.removeprefix(_SETTING)) for name, text in recorded}
-        settings = {name.removeprefix(_SETTING): values.pop(name) for name in [*values] if name.startswith(_SETTING)}
+        settings: dict[str, object] = {}
+        variable_values: dict[str, object] = {}
+        for recorded_name, text in recorded:
+            name = recorded_name.removeprefix(_SETTING)
+            value = _placeholder_for(name) if text == _NOT_RECORDED else json.loads(text)
+            if recorded_name.startswith(_SETTING):
+                settings[name] = value
+            else:
+                variable_values[name] = value
+
+        # The record has only a variable's name. The variable itself must be in this process's ``undo_context``.
         variables = {variable.name: variable for variable in listed if not isinstance(variable, str)}
-        if missing := values.keys() - variables.keys():
+        if missing := variable_values.keys() - variables.keys():
             raise _not_here(f"the context variable {min(missing)!r}")
-        return cls({variables[name]: value for name, value in values.items()}, settings)
-
-    def _listed(self, listed: Listed) -> list[tuple[ContextVar[Any], object]]:
-        return [(variable, value) for variable, value in self.variables.items() if variable in listed]
+        return cls({variables[name]: value for name, value in variable_values.items()}, settings)
 
 
-captured_contexts: ContextVar[tuple[Mapping[str | None, CallContext], Listed]] = ContextVar("captured_contexts")
-"""In an activity: the contexts of the saga's calls from this process, by request, and the ``undo_context`` list."""
+@dataclass(frozen=True)
+class CapturedContexts:
+    """What this process knows of the contexts of one saga's calls.
+
+    Attributes:
+        by_request: The contexts of the calls that this process has made.
+        listed: The application's ``undo_context``, by which the contexts of the other calls are restored.
+    """
+
+    by_request: Mapping[str | None, CallContext]
+    listed: Listed
+
+
+captured_contexts: ContextVar[CapturedContexts] = ContextVar("captured_contexts")
+"""In an activity of an application: the contexts of its saga's calls."""
 
 
 def with_call_context(tool: AnyTool) -> AnyTool:
     """Return a copy of a tool whose forward call, undo, probe and reads run in the context of the original call."""
-
-    def wrap(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
-        @wraps(function)
-        async def run(call: StepContext, *arguments: object) -> T:
-            (contexts, listed), of_activity = captured_contexts.get(({}, ())), copy_context()
-            captured = contexts.get(call.request)
-            context = captured or CallContext.restored(call.context, listed)
-            with ExitStack() as stack:
-                for variable, value in context.variables.items():
-                    if not (captured and variable in of_activity):
-                        stack.enter_context(bound(variable, value))
-                stack.enter_context(bound(held_result, context.held()))
-                if context.settings:
-                    stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
-                return await function(call, *arguments)
-
-        return run
-
-    undo, probe = tool.undo and wrap(tool.undo), tool.probe and wrap(tool.probe)
-    preview = tool.preview and wrap(tool.preview)
     tracking = tool.tracking
     if tracking is not None:
         tracking = Tracking(
-            before=tracking.before and wrap(tracking.before),
-            after=wrap(tracking.after),
-            write_stale=tracking.write_stale and wrap(tracking.write_stale),
+            before=_in_call_context(tracking.before) if tracking.before else None,
+            after=_in_call_context(tracking.after),
+            write_stale=_in_call_context(tracking.write_stale) if tracking.write_stale else None,
         )
-    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe, preview=preview, tracking=tracking)
+    return replace(
+        tool,
+        forward=_in_call_context(tool.forward),
+        undo=_in_call_context(tool.undo) if tool.undo else None,
+        probe=_in_call_context(tool.probe) if tool.probe else None,
+        preview=_in_call_context(tool.preview) if tool.preview else None,
+        tracking=tracking,
+    )
+
+
+def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+    """Wrap one of a tool's functions, so that it runs with the context of the call that it is about."""
+
+    @wraps(function)
+    async def run(call: StepContext, *arguments: object) -> T:
+        known = captured_contexts.get(CapturedContexts({}, ()))
+        if captured := known.by_request.get(call.request):
+            context = captured
+            # A captured context has all variables of the caller. It must not replace those that the activity has
+            # set for itself, such as Temporal's own.
+            of_activity = copy_context()
+            variables = {
+                variable: value for variable, value in context.variables.items() if variable not in of_activity
+            }
+        else:
+            context = CallContext.restored(call.context, known.listed)
+            variables = context.variables
+
+        with ExitStack() as stack:
+            for variable, value in variables.items():
+                stack.enter_context(bound(variable, value))
+            stack.enter_context(bound(held_result, context.held()))
+            if context.settings:
+                # This is where ``ensure_config`` and a ``RunnableConfig`` parameter get their ``configurable``.
+                stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
+            return await function(call, *arguments)
+
+    return run
 
 
 def _as_json(name: str, value: object) -> str:
+    """Encode a listed value. Only scalars are accepted, because JSON would not return any other type unchanged."""
     if type(value) not in {str, int, float, bool, type(None)}:
         raise ToolDeclarationError(
             f"undo_context lists {name!r}, whose value is a {type(value).__name__}: list an id as text or a number"
@@ -151,52 +224,84 @@ class _Unknown:
     def _fail(self, *_operands: object) -> NoReturn:
         raise _not_here(type(self).__name__)
 
+    # These cover the usual uses of a value: an attribute, a lookup, a comparison, a text, and a test of its truth.
     __getattr__ = __getitem__ = __eq__ = __hash__ = __add__ = __radd__ = __repr__ = __bool__ = _fail
 
 
-def _unknown(name: str) -> object:
-    # Code that only checks a value's type names that in its error.
-    return type(f"{name!r} of the call's configurable", (_Unknown,), {})()
+def _placeholder_for(name: str) -> object:
+    """Create the placeholder for an entry of the ``configurable`` that was not recorded."""
+    # Each placeholder has a class of its own, named after the entry. Code that only checks the value's type does not
+    # trigger ``_fail``, but its own error is likely to quote the name of that type.
+    placeholder_class = type(f"{name!r} of the call's configurable", (_Unknown,), {})
+    return placeholder_class()
 
 
-# Runs async undos and probes on the application's event loop, to which its clients and pools are bound.
+# Undos and probes are called on the worker's event loop. But the async clients and pools that they use are bound to the
+# application's loop, so their coroutines are sent there.
 
 
 def on_application_loop(function: Function) -> Function:
     """Wrap a function so that any awaitable it returns runs on the application's event loop, if that loop responds."""
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if not callable(function) or is_generator:
+        # The declaration rejects these later, and a wrapper would hide what they are.
+        return function
 
     @wraps(function)
     def call(**arguments: object) -> object:
-        returned = _started(function(**arguments))
-        return _await_there(returned) if inspect.isawaitable(returned) else returned
+        returned = _with_deferred_work(function(**arguments))
+        if inspect.isawaitable(returned):
+            return _await_on_application_loop(returned)
+        return returned
 
-    return (
-        call
-        if callable(function) and not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function))
-        else function
-    )
+    return call
 
 
-def _started(returned: object) -> object:
-    """Finish the work that a lambda has only returned: a future, a generator expression, or a list of coroutines."""
+def _with_deferred_work(returned: object) -> object:
+    """Finish the work that a function has only returned, or return one awaitable that finishes it.
+
+    ``lambda ids: (client.cancel(id_) for id_ in ids)`` cancels nothing until its generator is consumed, and, with an
+    async client, until each coroutine is awaited. Without this function, such an undo would count as done.
+    """
     if isinstance(returned, Future):
         return cast("Future[object]", returned).result()
     if inspect.isgenerator(returned) or type(returned) is map:
         returned = list(cast("Iterable[object]", returned))
-    parts = cast("list[object]", returned) if type(returned) in {list, tuple} else []
-    return _in_order(parts) if any(inspect.isawaitable(part) or type(part) is Future for part in parts) else returned
+
+    if type(returned) in {list, tuple}:
+        parts = cast("Sequence[object]", returned)
+        if any(inspect.isawaitable(part) or type(part) is Future for part in parts):
+            return _await_in_order(parts)
+    return returned
 
 
-async def _in_order(parts: list[object]) -> list[object]:
-    work = (asyncio.wrap_future(cast("Future[object]", part)) if type(part) is Future else part for part in parts)
-    return [await part if inspect.isawaitable(part) else part for part in work]
+async def _await_in_order(parts: Sequence[object]) -> list[object]:
+    """Replace each coroutine or future of a list by its result, one after the other."""
+    results: list[object] = []
+    for part in parts:
+        if type(part) is Future:
+            results.append(await asyncio.wrap_future(cast("Future[object]", part)))
+        elif inspect.isawaitable(part):
+            results.append(await part)
+        else:
+            results.append(part)
+    return results
 
 
-async def _await_there(work: Awaitable[object]) -> object:
+async def _await_on_application_loop(work: Awaitable[object]) -> object:
+    """Await work on the application's loop. If that loop is missing, stopped or blocked, await it on this loop."""
     loop = application_loop.get()
-    if loop is not None and loop.is_running():
-        responds: Future[None] = Future()
-        loop.call_soon_threadsafe(responds.set_result, None)
-        if (await asyncio.wait([asyncio.wrap_future(responds)], timeout=_BLOCKED_AFTER))[0]:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.wait_for(work, None), loop))
-    return await work
+    if loop is None or not loop.is_running() or not await _responds(loop):
+        return await work
+
+    # ``run_coroutine_threadsafe`` takes only coroutines, and ``wait_for`` makes one of any awaitable.
+    coroutine = asyncio.wait_for(work, timeout=None)
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))
+
+
+async def _responds(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether another thread's event loop runs a callback within ``_BLOCKED_AFTER`` seconds."""
+    ping: Future[None] = Future()
+    loop.call_soon_threadsafe(ping.set_result, None)
+    done, _pending = await asyncio.wait([asyncio.wrap_future(ping)], timeout=_BLOCKED_AFTER)
+    return bool(done)

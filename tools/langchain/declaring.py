@@ -1,9 +1,19 @@
-"""Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``Tool``."""
+"""Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``Tool``.
+
+This is what a decorator does with the function below it. A tool is needed in two forms. The model and the graph see a
+LangChain tool. The saga needs a ``Tool``: a model of the arguments, a model of the result, and functions for the call,
+its undo and its probe. ``declare`` derives the second form from the first, and joins both in a ``SagaTool``. For::
+
+    @compensable(undo=cancel)
+    def book(hotel: str, idempotency_key: str) -> Booking: ...
+
+the model sees only ``hotel``, the step supplies ``idempotency_key``, and ``Booking`` is recorded for ``cancel``.
+"""
 
 import inspect
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import Annotated, Any
@@ -16,7 +26,7 @@ from pydantic import BaseModel, create_model
 from countermand.saga.model.errors import AtLeastPartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.options import Cost, Execution, Guarantees, Trust
-from countermand.saga.model.tool import ArgsT, ResultT, Tool
+from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
@@ -24,6 +34,7 @@ from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function, arguments_of, call_function, hints_of
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context
+from countermand.tools.langchain.internals import check_supported, code_of, injected_names, is_async, parse
 from countermand.tools.langchain.json_schema import args_model
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import (
@@ -31,12 +42,9 @@ from countermand.tools.langchain.saga_tool import (
     Definition,
     SagaTool,
     StepParameters,
-    code_of,
     content_of,
     error_in,
-    is_async,
     message_in,
-    parse,
     run_detached,
     text_of,
 )
@@ -51,30 +59,80 @@ _PATIENT_UNDO = Execution(undo_timeout=_PATIENT.timeout)
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     """Declare a tool. Raises ``ToolDeclarationError``."""
+    check_supported()
     tool = _as_tool(target)
-    if next(iter(inspect.signature(code_of(tool)).parameters), None) == "self":
+    _check_is_not_method(tool)
+    hints = hints_of(code_of(tool))
+    argument_names = _argument_names(tool)
+    _check_config_argument(tool, argument_names, hints)
+
+    parameters = _step_parameters(tool, argument_names, hints)
+    tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
+    declared = _with_defaults(declared, tool, parameters)
+    results = results_for(result_type(hints.get("return", Any)), declared.record)
+    step = _as_step(tool, declared, parameters, results)
+
+    callbacks = _callbacks_of(declared)
+    _check_asks_no_injected(tool, parameters, callbacks)
+    namesakes.note(step)
+    # An argument of the tool with this name hides the saga's principal from the callbacks.
+    needs_principal = "principal" not in argument_names and _any_takes(callbacks, "principal")
+    return _wrap(tool, Definition(step, results, declared, parameters, needs_principal))
+
+
+def _check_is_not_method(tool: BaseTool) -> None:
+    """Reject a decorator on a method in a class body, where ``self`` would be an argument of the tool."""
+    first_parameter = next(iter(inspect.signature(code_of(tool)).parameters), None)
+    if first_parameter == "self":
         raise ToolDeclarationError(
             f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
             f"compensable(undo=client.cancel)(client.{tool.name})"
         )
-    hints = hints_of(code_of(tool))
-    schema = tool.args_schema
-    names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
-    if "config" in names and isinstance(tool, StructuredTool) and "RunnableConfig" not in str(hints.get("config")):
+
+
+def _argument_names(tool: BaseTool) -> Collection[str]:
+    """The names of the arguments in a tool's schema."""
+    if isinstance(tool.args_schema, dict):
+        return tool.args_schema.get("properties", {})
+    return tool.args
+
+
+def _check_config_argument(tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object]) -> None:
+    """Reject an ordinary argument named ``config``: ``StructuredTool`` uses that name for its ``RunnableConfig``."""
+    if not isinstance(tool, StructuredTool) or "config" not in argument_names:
+        return
+    # The annotation is compared as text, so that ``RunnableConfig | None`` counts too.
+    if "RunnableConfig" not in str(hints.get("config")):
         raise ToolDeclarationError(f"tool {tool.name!r}: LangChain reserves the argument name 'config': rename it")
-    # An ``args_schema`` of the tool's own may leave out what the model is not meant to pass.
-    taken = {*names, *inspect.signature(code_of(tool)).parameters}
-    parameters = StepParameters(
-        frozenset(filter(is_key, taken)), frozenset(name for name in taken if hints.get(name) is StepContext)
+
+
+def _step_parameters(tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object]) -> StepParameters:
+    """Find the parameters that the step fills: an idempotency key by its name, a ``StepContext`` by its type."""
+    # The code's parameters count too, because a custom ``args_schema`` may leave out what the model must not pass.
+    names = {*argument_names, *inspect.signature(code_of(tool)).parameters}
+    return StepParameters(
+        keys=frozenset(name for name in names if is_key(name)),
+        contexts=frozenset(name for name in names if hints.get(name) is StepContext),
     )
-    tool = _without(tool, parameters.keys | parameters.contexts)
+
+
+def _with_defaults(declared: Declaration, tool: BaseTool, parameters: StepParameters) -> Declaration:
+    """Add to a declaration what follows from the tool itself, unless the user has declared otherwise."""
+    # A tool that takes an idempotency key is assumed to pass it on to its provider.
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    # A plain JSON schema describes code that is elsewhere: a Python function has a pydantic model.
-    declared = replace(declared, guarantees=guarantees, forwards=isinstance(schema, dict))
-    if declared.effect is not Effect.READ:
-        execution = _PATIENT_UNDO if guarantees.idempotent or declared.can_look_up else _PATIENT
-        declared = replace(declared, options={"execution": execution, **declared.options})
-    results = results_for(result_type(hints.get("return", Any)), declared.record)
+    # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
+    forwards = isinstance(tool.args_schema, dict)
+    declared = replace(declared, guarantees=guarantees, forwards=forwards)
+    if declared.effect is Effect.READ:
+        return declared
+
+    can_recover_from_timeout = guarantees.idempotent or declared.can_look_up
+    execution = _PATIENT_UNDO if can_recover_from_timeout else _PATIENT
+    return replace(declared, options={"execution": execution, **declared.options})
+
+
+def _as_step(tool: BaseTool, declared: Declaration, parameters: StepParameters, results: Results) -> AnyTool:
+    """Build the ``Tool`` that a saga runs as a step, with its undo and its probe."""
     bare = Tool(
         name=tool.name,
         description=tool.description,
@@ -83,86 +141,120 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         result=results.model,
         forward=_forward(tool, parameters, results, declared),
     )
-    step = with_call_context(complete(bare, _with_application_loop(declared), results))
-    if step.outbox and (names_from_graph := _filled_by_graph(tool)):
+    completed = complete(bare, _with_application_loop(declared), results)
+    step = with_call_context(completed)
+
+    if step.outbox:
+        _check_needs_no_graph(tool)
+    if step.undo_name and "." not in step.undo_name:
+        # The function that undoes a call is often a tool of the same agent too, so the undo needs a name of its own.
+        step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
+    return step
+
+
+def _check_needs_no_graph(tool: BaseTool) -> None:
+    if from_graph := _filled_by_graph(tool):
         raise ToolDeclarationError(
-            f"tool {step.name!r} runs at the commit (outbox=True), when no graph can fill {names_from_graph[0]!r}: "
+            f"tool {tool.name!r} runs at the commit (outbox=True), when no graph can fill {from_graph[0]!r}: "
             "replace that parameter with a StepContext"
         )
-    if step.undo_name and "." not in step.undo_name:
-        # The function that undoes a call is often a tool of the same agent, too.
-        step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
+
+
+def _callbacks_of(declared: Declaration) -> list[Function]:
+    """All functions of a declaration whose parameters are filled by name, such as its undo and its probe."""
     price = declared.cost.price if isinstance(declared.cost, Cost) else None
-    owners = (declared.options.get("trust", Trust()).owns or {}).values()
-    callbacks = [callback for callback in (declared.undo, declared.probe, price, *owners) if callback]
-    callbacks += declared.access.functions if declared.access else []
-    _check_asks_no_injected(tool, parameters, callbacks)
-    namesakes.note(step)
-    needs_principal = "principal" not in names and any(
-        "principal" in inspect.signature(callback).parameters for callback in callbacks
-    )
-    return _wrap(tool, Definition(step, results, declared, parameters, needs_principal))
+    ownership_checks = declared.options.get("trust", Trust()).owns or {}
+
+    candidates = [declared.undo, declared.probe, price, *ownership_checks.values()]
+    callbacks: list[Function] = [callback for callback in candidates if callback]
+    if declared.access:
+        callbacks += declared.access.functions
+    return callbacks
+
+
+def _any_takes(callbacks: list[Function], parameter: str) -> bool:
+    return any(parameter in inspect.signature(callback).parameters for callback in callbacks)
 
 
 def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
     """Declare a tool over pydantic models. It runs on the worker, where the connections of its toolset are open."""
+    check_supported()
     schema = tool.args.model_json_schema() | {"title": tool.name}
+    # This LangChain tool has no code. It only shows the model a name, a description and a schema.
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
     namesakes.note(tool)
-    declared, parameters = declared or Declaration(tool.effect, {}), StepParameters(frozenset(), frozenset())
+
+    declared = declared or Declaration(tool.effect, {})
+    parameters = StepParameters(keys=frozenset(), contexts=frozenset())
     return _wrap(shown, Definition(tool, Results(tool.result), declared, parameters, on_worker=True))
 
 
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
-    """A ``SagaTool`` that looks like ``tool``."""
+    """Create a ``SagaTool`` with the name, the schema and all other settings of ``tool``."""
     fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
     fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
     return SagaTool(**fields, wrapped=tool, definition=definition)
 
 
 def _with_application_loop(declared: Declaration) -> Declaration:
-    undo, probe = (function and on_application_loop(function) for function in (declared.undo, declared.probe))
+    """Return a declaration whose functions run on the application's event loop if they are async."""
+
+    def wrapped(function: Function | None) -> Function | None:
+        return on_application_loop(function) if function else function
+
     cost = declared.cost
-    cost = replace(cost, price=on_application_loop(cost.price)) if isinstance(cost, Cost) else cost
+    if isinstance(cost, Cost):
+        cost = replace(cost, price=on_application_loop(cost.price))
+
     access = declared.access
     if access is not None:
-        write, delete = (function and on_application_loop(function) for function in (access.write, access.delete))
-        access = replace(access, read=on_application_loop(access.read), write=write, delete=delete)
-    return replace(declared, undo=undo, probe=probe, cost=cost, access=access)
+        read = on_application_loop(access.read)
+        access = replace(access, read=read, write=wrapped(access.write), delete=wrapped(access.delete))
+    return replace(declared, undo=wrapped(declared.undo), probe=wrapped(declared.probe), cost=cost, access=access)
 
 
 def _as_tool(target: BaseTool | Function) -> BaseTool:
+    """Convert what a decorator was applied to into a LangChain tool that has an ``args_schema``."""
     if isinstance(target, SagaTool):
         raise ToolDeclarationError(f"tool {target.name!r} is already declared: keep one decorator")
     if isinstance(target, BaseTool):
-        if target.args_schema is not None:
-            return target
-        schema = (
-            create_model(target.name, tool_input=str) if isinstance(target, SimpleTool) else target.get_input_schema()
-        )
-        return target.model_copy(update={"args_schema": schema})
+        return _with_args_schema(target)
+
     if inspect.isclass(target):
         raise ToolDeclarationError(f"{target.__name__} is a class: declare a function, or an instance of a tool")
-    if not inspect.isroutine(target) or inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
+    is_generator = inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target)
+    if not inspect.isroutine(target) or is_generator:
         raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
+
+    # LangChain takes the description from the docstring, and rejects a function that has neither.
     description = None if target.__doc__ else target.__name__
     if inspect.iscoroutinefunction(target):
         return StructuredTool.from_function(coroutine=target, description=description)
     return StructuredTool.from_function(target, description=description)
 
 
-def _without(tool: BaseTool, hidden: frozenset[str]) -> BaseTool:
-    """The tool with these arguments hidden from the model."""
-    schema: Any = tool.args_schema
+def _with_args_schema(tool: BaseTool) -> BaseTool:
+    """Give a tool an explicit schema. Otherwise LangChain would infer one from the ``_run`` of our ``SagaTool``."""
+    if tool.args_schema is not None:
+        return tool
+    # LangChain's plain ``Tool`` takes a single text, which it calls ``tool_input``.
+    schema = create_model(tool.name, tool_input=str) if isinstance(tool, SimpleTool) else tool.get_input_schema()
+    return tool.model_copy(update={"args_schema": schema})
+
+
+def _hide_arguments(tool: BaseTool, hidden: frozenset[str]) -> BaseTool:
+    """Return a tool whose schema does not show these arguments to the model."""
     if not hidden:
         return tool
+
+    schema: Any = tool.args_schema
     if isinstance(tool.args_schema, dict):
         properties = {name: field for name, field in schema["properties"].items() if name not in hidden}
-        schema = schema | {
-            "properties": properties,
-            "required": [name for name in schema.get("required", ()) if name not in hidden],
-        }
+        required = [name for name in schema.get("required", ()) if name not in hidden]
+        schema = schema | {"properties": properties, "required": required}
     else:
+        # A subclass redeclares them as injected, which LangChain does not show. They get a default, because the
+        # arguments are validated before the step exists.
         injected: dict[str, Any] = dict.fromkeys(hidden, (Annotated[Any, InjectedToolArg], None))
         schema = create_model(schema.__name__, __base__=schema, __doc__=schema.__doc__, **injected)
     return tool.model_copy(update={"args_schema": schema})
@@ -173,13 +265,16 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     schema = tool.tool_call_schema
     if isinstance(schema, type) and issubclass(schema, BaseModel):
         return schema
-    described = JSON_OBJECT.validate_python(schema if isinstance(schema, dict) else schema.schema())
-    return args_model(described, f"tool {tool.name!r}, arguments")
+
+    # What is left is a JSON schema, or a model of pydantic 1, which is converted to one.
+    json_schema = schema if isinstance(schema, dict) else schema.schema()
+    return args_model(JSON_OBJECT.validate_python(json_schema), f"tool {tool.name!r}, arguments")
 
 
 def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:
     """Reject a callback's optional parameter that names an injected argument: it would silently get its default."""
-    injected = tool._injected_args_keys - parameters.keys - parameters.contexts - {"principal"}  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    supplied_by_saga = {*parameters.keys, *parameters.contexts, "principal"}
+    injected = injected_names(tool) - supplied_by_saga
     for callback in callbacks:
         for name, parameter in inspect.signature(callback).parameters.items():
             if name in injected and parameter.default is not parameter.empty:
@@ -190,14 +285,19 @@ def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callback
 
 
 def _filled_by_graph(tool: BaseTool) -> list[str]:
+    """The parameters of a tool's code that only a running graph can fill, such as its state or its config."""
     code = code_of(tool)
-    injected = tool._injected_args_keys  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - LangChain has no public list
-    return [
-        name
-        for name, parameter in inspect.signature(code).parameters.items()
-        if hints_of(code).get(name) is RunnableConfig
-        or (name in injected and parameter.default is parameter.empty and not is_key(name))
-    ]
+    hints = hints_of(code)
+    injected = injected_names(tool)
+
+    names: list[str] = []
+    for name, parameter in inspect.signature(code).parameters.items():
+        is_config = hints.get(name) is RunnableConfig
+        is_required = parameter.default is parameter.empty
+        # An injected idempotency key is filled by the step.
+        if is_config or (name in injected and is_required and not is_key(name)):
+            names.append(name)
+    return names
 
 
 def _forward(
@@ -210,21 +310,10 @@ def _forward(
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:
             raise ToolRefused(f"only a graph can fill its parameter {from_graph[0]!r}: take a StepContext instead")
-        given = {
-            name: value
-            for name, value in arguments_of(args).items()
-            if value is not None or {name, "root"} & args.model_fields_set
-        }
-        try:
-            arguments = parse(tool, given)
-        except ValueError as error:
-            raise ToolRefused(f"invalid arguments: {as_one_line(error)}") from error
-        if changed := [name for name, value in given.items() if arguments.get(name, value) != value]:
-            # The undo would get the recorded value, and not the one that had the effect.
-            raise ToolRefused(
-                f"the tool would convert its argument {changed[0]!r}, and its undo would get the original value: pass "
-                f"{changed[0]} as {arguments[changed[0]]!r}"
-            )
+        given = _given_arguments(args)
+        arguments = _parse_unchanged(tool, given)
+
+        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
         already_handled = sys.exception()
         try:
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
@@ -235,29 +324,52 @@ def _forward(
     return forward
 
 
+def _given_arguments(args: BaseModel) -> dict[str, object]:
+    """A call's arguments, without those that are None only because the caller has left them out."""
+    # The model of a JSON schema has the one field ``root``, and fills in no defaults.
+    all_were_given = "root" in args.model_fields_set
+    return {
+        name: value
+        for name, value in arguments_of(args).items()
+        if value is not None or all_were_given or name in args.model_fields_set
+    }
+
+
+def _parse_unchanged(tool: BaseTool, given: Mapping[str, object]) -> dict[str, Any]:
+    """Validate recorded arguments with the tool's own schema. Refuses the call if a validator changes one of them."""
+    try:
+        arguments = parse(tool, given)
+    except ValueError as error:
+        raise ToolRefused(f"invalid arguments: {as_one_line(error)}") from error
+
+    for name, value in given.items():
+        if arguments.get(name, value) != value:
+            # The undo would get the recorded value, and not the one that had the effect.
+            raise ToolRefused(
+                f"the tool would convert its argument {name!r}, and its undo would get the original value: pass "
+                f"{name} as {arguments[name]!r}"
+            )
+    return arguments
+
+
 def record_result(
     result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
 ) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
-    if (error := error_in(result)) is not None:
-        if isinstance(getattr(message_in(result), "content", None), list):
-            # Blocks of content come from an MCP server, whose answer the tool has passed on.
-            declared = replace(declared, forwards=True)
-        raise declared.tool_error(ToolException(error), results)
+    _raise_error_message(result, results, declared)
     result = finished(result)
+
+    # A declaration that says which results are refusals replaces our guess at what an error looks like.
     if declared.refusals.result_checks:
         if declared.refusals.include_result(result):
             raise ToolRefused(text_of(result))
-    elif declared.effect is not Effect.READ and (failure := failure_in(content_of(result), arguments)):
-        if is_partial(result) and _takes_result(declared):
-            raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
-        # An error may as well hide a timeout.
-        raise ToolUnavailable(
-            f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
-            "add a function that recognizes it to refusals"
-        )
+    elif declared.effect is not Effect.READ:
+        _raise_if_looks_failed(result, arguments, results, declared)
+
     recorded = results.record(result)
-    if _takes_result(declared) and getattr(recorded, EXACT_VALUE, ()) is None:
+    # ``AnyResults.record`` sets this field to None for a value that no other process could restore.
+    is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
+    if _undo_takes_result(declared) and is_unrecordable:
         logging.getLogger("countermand").warning(
             "a result of type %s can't be recorded, so only this process can undo its call: declare record=",
             type(result).__name__,
@@ -265,5 +377,34 @@ def record_result(
     return recorded
 
 
-def _takes_result(declared: Declaration) -> bool:
+def _raise_error_message(result: object, results: Results, declared: Declaration) -> None:
+    """If a tool has returned a ``ToolMessage`` with an error, treat that error as if the tool had raised it."""
+    error = error_in(result)
+    if error is None:
+        return
+    message = message_in(result)
+    if message is not None and isinstance(message.content, list):
+        # Blocks of content come from an MCP server, whose answer the tool has passed on.
+        declared = replace(declared, forwards=True)
+    raise declared.tool_error(ToolException(error), results)
+
+
+def _raise_if_looks_failed(
+    result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
+) -> None:
+    """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown."""
+    failure = failure_in(content_of(result), arguments)
+    if not failure:
+        return
+    if is_partial(result) and _undo_takes_result(declared):
+        # Some items of a batch have succeeded, and the undo needs the result to know which.
+        raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
+    # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
+    raise ToolUnavailable(
+        f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
+        "add a function that recognizes it to refusals"
+    )
+
+
+def _undo_takes_result(declared: Declaration) -> bool:
     return declared.undo is not None and "result" in inspect.signature(declared.undo).parameters

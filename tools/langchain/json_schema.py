@@ -7,7 +7,7 @@ resolve within the schema, or to a meta-schema. Patterns are ECMA-262 with the `
 import json
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, NamedTuple, NoReturn
 from urllib.parse import quote
 
 from jsonschema_rs import ReferencingError, ValidationError, ValidationErrorKind, validator_for
@@ -32,8 +32,13 @@ _DATA = {"enum", "const", "default", "examples"}
 """Keywords whose value is data, not a schema."""
 
 _BRANCHES = ("allOf", "anyOf", "oneOf", "then", "else")
+"""Keywords whose schemas describe the same value as the schema that contains them."""
+
 _OTHER_PROPERTIES = {"additionalProperties", "unevaluatedProperties", "patternProperties", "propertyNames"}
+"""Keywords that say something about the properties which a schema does not list."""
+
 _APPLICATORS = {"$ref", "$dynamicRef", "allOf", "anyOf", "oneOf", "if", "dependentSchemas", "dependencies", "not"}
+"""Keywords that bring in other schemas, which may list further properties."""
 
 _OWN_URI = "urn:countermand:schema"
 _MAX_ERRORS = 8
@@ -46,11 +51,14 @@ def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
 
     ``of`` names the schema in errors, as in ``compile_validator``.
     """
-    # Errors must name places in the schema as its author wrote it.
+    # The original is compiled only to check it: errors must name places in the schema as its author wrote it.
     compile_validator(schema, of)
-    named = [part.get("properties") for part in _applicable(schema)]
-    keys = [name for fields in named if isinstance(fields, dict) for name in fields if is_key(name)]
-    hidden = {KEY, ORIGINAL_KEY, *keys}
+
+    hidden = {KEY, ORIGINAL_KEY}
+    for part in _applicable(schema):
+        properties = part.get("properties")
+        if isinstance(properties, dict):
+            hidden.update(name for name in properties if is_key(name))
     shown = _model_schema(schema, hidden)
     validator = compile_validator(shown, of)
 
@@ -95,9 +103,10 @@ def check_args(validator: "Validator", value: JsonObject) -> JsonObject:
             this way too: it runs in workflow code, where an exception would roll the saga back as a bug.
     """
     try:
-        wrong = [_error_details(error) for error in islice(validator.iter_errors(value), _MAX_ERRORS)]
+        first_errors = islice(validator.iter_errors(value), _MAX_ERRORS)
+        wrong = [_as_pydantic_error(error) for error in first_errors]
     except Exception as error:  # noqa: BLE001 - arguments that can't be validated must not pass
-        wrong = [_error_detail((), f"can't be checked: {_shortened(str(error))}")]
+        wrong = [_error_at((), f"can't be checked: {_shortened(str(error))}")]
     if wrong:
         raise PydanticValidationError.from_exception_data("arguments", wrong)
     return value
@@ -109,12 +118,16 @@ def _applicable(schema: JsonObject) -> Iterator[JsonObject]:
     todo: list[JsonValue] = [schema]
     while todo:
         part = todo.pop(0)
+        # References can form a cycle.
         if not isinstance(part, dict) or id(part) in seen:
             continue
         seen.add(id(part))
         yield part
+
         todo.append(_resolve_local(schema, part.get("$ref")))
-        for branches in map(part.get, _BRANCHES):
+        for keyword in _BRANCHES:
+            # "then" and "else" have one schema, and the others a list.
+            branches = part.get(keyword)
             todo += branches if isinstance(branches, list) else [branches]
 
 
@@ -124,6 +137,7 @@ def _model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
     A schema that lists properties, and does not say whether others are allowed, is closed: most servers would silently
     drop a misspelt argument.
     """
+    # This makes a deep copy in which no two places share one object.
     shown: JsonObject = json.loads(json.dumps(schema))
     for part in _applicable(shown):
         for keyword in ("properties", "dependentRequired"):
@@ -133,7 +147,9 @@ def _model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
         required = part.get("required")
         if isinstance(required, list):
             part["required"] = [name for name in required if name not in hidden]
-    if "properties" in shown and not shown.keys() & (_OTHER_PROPERTIES | _APPLICATORS):
+
+    may_allow_others = bool(shown.keys() & (_OTHER_PROPERTIES | _APPLICATORS))
+    if "properties" in shown and not may_allow_others:
         shown["additionalProperties"] = False
     return shown
 
@@ -149,59 +165,91 @@ def _resolve_local(schema: JsonObject, ref: JsonValue) -> JsonValue:
     return target
 
 
+class _Node(NamedTuple):
+    """A value within a schema. ``maps_names`` is set if its keys are not keywords, as under ``properties``."""
+
+    path: Path
+    value: JsonValue
+    maps_names: bool = False
+
+
 def _subschemas(schema: JsonObject) -> Iterator[tuple[Path, JsonObject]]:
-    """All subschemas of a schema, itself included, with their paths."""
-    todo: list[tuple[Path, JsonValue, bool]] = [((), schema, True)]
+    """Yield all subschemas of a schema, itself included, with their paths.
+
+    Not every object is a schema. The value of ``default`` is data, but a *property* named "default" has a schema.
+    """
+    todo = [_Node((), schema)]
     while todo:
-        path, value, is_schema = todo.pop(0)
+        path, value, maps_names = todo.pop(0)
         if isinstance(value, list):
-            todo += [((*path, no), item, True) for no, item in enumerate(value)]
+            todo += [_Node((*path, index), item) for index, item in enumerate(value)]
+        elif isinstance(value, dict) and maps_names:
+            todo += [_Node((*path, name), item) for name, item in value.items()]
         elif isinstance(value, dict):
-            if is_schema:
-                yield path, value
-            for name, item in value.items():
-                if not (is_schema and name in _DATA):
-                    todo.append(((*path, name), item, not (is_schema and name in _BY_NAME)))
+            yield path, value
+            for keyword, item in value.items():
+                if keyword not in _DATA:
+                    todo.append(_Node((*path, keyword), item, maps_names=keyword in _BY_NAME))
 
 
 def _unresolved(schema: JsonObject) -> Iterator[tuple[Path, str]]:
-    """Every ``$ref`` that does not resolve, unused ones included, with its path and the reason."""
+    """Yield every ``$ref`` that does not resolve, unused ones included, with its path and the reason."""
+    for path, part in _subschemas(schema):
+        ref = part.get("$ref")
+        if not isinstance(ref, str):
+            continue
+        reason = _reference_error(schema, path)
+        if reason is not None:
+            yield (*path, "$ref"), f"{ref!r} does not resolve within the schema ({reason})"
+
+
+def _reference_error(schema: JsonObject, path: Path) -> str | None:
+    """Say why a reference in the subschema at ``path`` does not resolve; None if all of them do."""
 
     def retrieve(uri: str) -> JsonObject:
         return schema if uri == _OWN_URI else _refuse_to_fetch(uri)
 
-    for path, part in _subschemas(schema):
-        if isinstance(ref := part.get("$ref"), str):
-            # A validator resolves only the references that it uses, so one is compiled for each place.
-            place = {"$ref": f"{_OWN_URI}#{quote(_pointer(path)) if path else ''}"}
-            try:
-                validator_for(place, retriever=retrieve)
-            except (ReferencingError, ValueError) as error:
-                if not isinstance(error, ValidationError) or isinstance(error.kind, ValidationErrorKind.Referencing):
-                    reason = _shortened(str(error).partition("\n")[0])
-                    yield (*path, "$ref"), f"{ref!r} does not resolve within the schema ({reason})"
+    # A validator resolves only the references that it uses. So this compiles one that uses exactly this subschema.
+    fragment = quote(_pointer(path)) if path else ""
+    try:
+        validator_for({"$ref": f"{_OWN_URI}#{fragment}"}, retriever=retrieve)
+    except (ReferencingError, ValueError) as error:
+        if isinstance(error, ValidationError) and not isinstance(error.kind, ValidationErrorKind.Referencing):
+            # The schema has another fault, which ``compile_validator`` reports with its own place.
+            return None
+        first_line = str(error).partition("\n")[0]
+        return _shortened(first_line)
+    return None
 
 
 def _refuse_to_fetch(_uri: str) -> NoReturn:
     raise LookupError("schemas are never fetched")
 
 
-def _error_details(error: ValidationError) -> InitErrorDetails:
+def _as_pydantic_error(error: ValidationError) -> InitErrorDetails:
+    """Convert the validator's error to the form that the errors of all other tools' arguments have."""
     message = _shortened(error.message)
     match error.kind:
         case ValidationErrorKind.AnyOf(context=branches) | ValidationErrorKind.OneOfNotValid(context=branches):
+            # The validator only says that no alternative matches. The model needs to know why not.
             reasons = [_shortened(_first_message(branch)) for branch in branches[:_MAX_ERRORS]]
             message = f"matches no alternative: {'; or '.join(reasons)}"
         case _:
             pass
-    return _error_detail(tuple(error.instance_path), message)
+    return _error_at(tuple(error.instance_path), message)
 
 
 def _first_message(branch: list[ValidationError]) -> str:
-    return next((f"{'.'.join(map(str, error.instance_path))} {error.message}".strip() for error in branch), "")
+    """The first reason why a value does not match one alternative, after the path of the field at fault."""
+    if not branch:
+        return ""
+    error = branch[0]
+    field = ".".join(str(part) for part in error.instance_path)
+    return f"{field} {error.message}".strip()
 
 
-def _error_detail(path: Path, message: str) -> InitErrorDetails:
+def _error_at(path: Path, message: str) -> InitErrorDetails:
+    # The message is passed as a value, since pydantic would take braces in it for placeholders.
     error = PydanticCustomError("json_schema", "{message}", {"message": message})
     # The input is left out: the message already quotes the relevant part.
     return InitErrorDetails(type=error, loc=path, input=None)
@@ -213,4 +261,5 @@ def _shortened(message: str) -> str:
 
 def _pointer(path: Path) -> str:
     """A path in a schema as a JSON pointer (RFC 6901); the whole schema is ``/``."""
-    return "/" + "/".join(str(part).replace("~", "~0").replace("/", "~1") for part in path)
+    escaped = [str(part).replace("~", "~0").replace("/", "~1") for part in path]
+    return "/" + "/".join(escaped)

@@ -18,7 +18,13 @@ from countermand.saga.model.types import Effect
 
 @dataclass
 class _Name:
-    """What was declared under one name. The keys of ``alive`` are each tool's options as text, and its id."""
+    """What was declared under one name.
+
+    Attributes:
+        declarations: How often a tool was declared with this name.
+        has_effect: Whether any of these tools was more than a read.
+        alive: The tools that still exist. A key is a tool's options as text, and its ``id``.
+    """
 
     declarations: int = 0
     has_effect: bool = False
@@ -29,6 +35,8 @@ class _Name:
 
 _names: dict[str, _Name] = {}
 _successors: dict[str, set[str]] = {}
+"""For each former name, the names of the tools that list it in ``formerly``."""
+
 _lock = threading.Lock()
 
 
@@ -37,28 +45,40 @@ def note(tool: AnyTool) -> None:
     if workflow.unsafe.in_sandbox():
         # The sandbox runs a workflow's module again. Its tools are copies that nothing calls.
         return
+
+    # ``variants`` treats tools with the same text as one.
     options = f"{tool!r} {tool.args.model_fields!r}"
     with _lock:
         name = _names.setdefault(tool.name, _Name())
         name.declarations += 1
-        name.has_effect |= tool.effect is not Effect.READ
+        if tool.effect is not Effect.READ:
+            name.has_effect = True
         name.alive[options, id(tool)] = tool
         for former in tool.formerly:
             _successors.setdefault(former, set()).add(tool.name)
 
 
 def current_name(name: str) -> str:
-    """The name to which a tool was renamed. It is ``name`` itself unless exactly one tool has taken that name over."""
+    """Return the new name of a renamed tool; ``name`` itself unless exactly one tool lists it in ``formerly``."""
     with _lock:
         successors = [*_successors.get(name, ())]
-    return successors[0] if len(successors) == 1 and name not in _names else name
+    is_still_declared = name in _names
+    if is_still_declared or len(successors) != 1:
+        return name
+    return successors[0]
 
 
 def new_names() -> dict[str, str]:
     """The names of all renamed tools, by their former names."""
     with _lock:
         former_names = [*_successors]
-    return {former: current for former in former_names if (current := current_name(former)) != former}
+
+    renamed: dict[str, str] = {}
+    for former in former_names:
+        current = current_name(former)
+        if current != former:
+            renamed[former] = current
+    return renamed
 
 
 def count(name: str) -> int:

@@ -1,4 +1,15 @@
-"""Records whatever a LangChain tool returns, so that its undo and a resumed graph get the same value."""
+"""Records whatever a LangChain tool returns, so that its undo and a resumed graph get the same value.
+
+A saga stores a result as a JSON object, which people, models and policies can read. But JSON loses types: an undo that
+expects a ``Decimal`` must not get a string. So where JSON is not exact, the field ``EXACT_VALUE`` is added::
+
+    returned             recorded fields          EXACT_VALUE
+    {"id": 7}            {"id": 7}                (absent: the JSON is exact)
+    (7, "ann")           {"result": [7, "ann"]}   ["literal", "(7, 'ann')"]
+    Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
+    an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
+    an open connection   its text                 None: only the process that has the object can undo the call
+"""
 
 import ast
 import base64
@@ -8,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import Any, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints
 
 from langchain_core.documents import Document
 from langchain_core.load import Serializable
@@ -26,7 +37,13 @@ from countermand.saga.model.wording import as_one_line
 from countermand.tools.functions import hints_of
 from countermand.tools.results import Results, has_fields_as_dict
 
-_WRAPPED, _LITERAL, _PACKED, _CONVERTED = "result", "literal", "msgpack", "converted"
+_WRAPPED = "result"
+"""The field that holds a value which is not a JSON object."""
+
+# The formats of ``EXACT_VALUE``.
+_LITERAL = "literal"
+_PACKED = "msgpack"
+_CONVERTED = "converted"
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
@@ -42,13 +59,19 @@ def results_for(annotation: object, pick: Callable[[Any], object] | None = None)
     """Return the ``Results`` that records values of this return annotation, or the part that ``pick`` selects."""
     if pick is not None:
         return AnyResults(hints_of(pick).get("return", Any), pick)
-    if (
-        isinstance(annotation, type)
-        and issubclass(annotation, BaseModel)
-        and not issubclass(annotation, Serializable | RootModel)
-    ):
+    if _is_plain_model(annotation):
         return Results(annotation)
-    return AnyResults(cast("object", annotation))
+    return AnyResults(annotation)
+
+
+def _is_plain_model(annotation: object) -> TypeGuard[type[BaseModel]]:
+    """Whether an annotation is a pydantic model that a saga can record as it is.
+
+    A ``RootModel`` may not be a JSON object. LangChain's own classes, such as messages, are left to LangGraph's format.
+    """
+    if not isinstance(annotation, type):
+        return False
+    return issubclass(annotation, BaseModel) and not issubclass(annotation, Serializable | RootModel)
 
 
 class AnyResults(Results):
@@ -61,61 +84,85 @@ class AnyResults(Results):
     def __init__(self, annotation: object, pick: Callable[[Any], object] = lambda value: value) -> None:
         super().__init__(ExternalResult)
         self._pick = pick
+        # An undo can ask for a field by name only if every result has it: those of a TypedDict or of a dataclass.
         self.fields = set(getattr(annotation, "__required_keys__", ()))
         if dataclasses.is_dataclass(annotation):
             self.fields = {field.name for field in dataclasses.fields(annotation)}
+
+        # These are the only classes that a recorded value may instantiate.
         self._classes = {_name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
+
+        # If pydantic does not know the annotation's type, the JSON is read as plain values.
         self._adapter: TypeAdapter[Any] = TypeAdapter(Any)
         with suppress(PydanticUserError):
             self._adapter = TypeAdapter(cast("Any", annotation))
 
     @override
     def record(self, value: object) -> BaseModel:
+        # The effect has happened, so no error of a validator, a comparison or a conversion may lose its record.
         if isinstance(value, ExternalResult):
             return value
         value = self._pick(value)
         fields = _as_fields(as_json(value))
-        # The effect has happened, so no error of a validator or a comparison may lose its record.
+
         with suppress(Exception):
             restored = self._from_json(fields)
-            if type(restored) is type(value) and restored == value:
+            is_json_exact = type(restored) is type(value) and restored == value
+            if is_json_exact:
                 return ExternalResult.model_validate(fields)
-        exact = None
-        with suppress(TypeError, ValueError):
-            # In a list, every value is packed in the same way.
+
+        packed = self._packed(value)
+        # A literal is preferred, because LangGraph's format turns tuples, such as rows, into lists.
+        exact = _as_literal(value) or packed
+        if exact is None:
+            with suppress(Exception):
+                fields = _as_fields(json.loads(to_json(value, fallback=_converted)))
+                exact = [_CONVERTED, ""]
+        return ExternalResult.model_validate({**fields, EXACT_VALUE: exact})
+
+    def _packed(self, value: object) -> list[str] | None:
+        """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""
+        try:
+            # LangGraph has other formats for bare bytes and None. In a list, every value is packed in the same way.
             _, packed = JsonPlusSerializer().dumps_typed([value])
             classes = {_name_of(returned): returned for returned in _classes_in(value)}
-            self._classes = self._classes | classes
-            exact = [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
-        # That format turns tuples, such as rows, into lists.
-        with suppress(Exception):
-            exact = [_LITERAL, ascii(value)] if ast.literal_eval(ascii(value)) == value else exact
-        with suppress(Exception):
-            if exact is None:
-                fields, exact = _as_fields(json.loads(to_json(value, fallback=_converted))), [_CONVERTED, ""]
-        return ExternalResult.model_validate({**fields, EXACT_VALUE: exact})
+        except (TypeError, ValueError):
+            return None
+        self._classes = self._classes | classes
+        return [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
 
     @override
     def restore(self, recorded: BaseModel) -> object:
         fields = recorded.model_dump()
         if EXACT_VALUE not in fields:
             try:
-                return _unchanged(fields, self._from_json(fields))
+                return _require_unchanged(fields, self._from_json(fields))
             except ValidationError as error:
                 raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
-        if (exact := fields.pop(EXACT_VALUE)) is None:
+
+        exact = fields.pop(EXACT_VALUE)
+        if exact is None:
             raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
-        kind, packed, *needed = exact
+        kind, encoded, *class_names = exact
         if kind == _CONVERTED:
             return as_plain(recorded)
         if kind == _LITERAL:
-            return ast.literal_eval(packed)
-        if unknown := sorted(set(needed) - self._classes.keys()):
+            return ast.literal_eval(encoded)
+
+        value = self._unpacked(encoded, class_names)
+        if class_names:
+            # A class may have changed since the value was recorded.
+            return _require_unchanged(fields, value)
+        return value
+
+    def _unpacked(self, encoded: str, class_names: Iterable[str]) -> object:
+        """Decode a value from LangGraph's format, which may instantiate only the classes that this tool allows."""
+        if unknown := set(class_names) - self._classes.keys():
             # An undo is retried: the process that made the call, or a later deployment, may know the class.
-            raise ToolUnavailable(f"the call's result contains a {unknown[0]}: add it to the tool's return type")
+            raise ToolUnavailable(f"the call's result contains a {min(unknown)}: add it to the tool's return type")
         serializer = JsonPlusSerializer(allowed_msgpack_modules=[*self._classes.values()])
-        (value,) = serializer.loads_typed((_PACKED, base64.b64decode(packed)))
-        return _unchanged(fields, value) if needed else value
+        (value,) = serializer.loads_typed((_PACKED, base64.b64decode(encoded)))
+        return value
 
     @override
     def schema(self) -> JsonObject:
@@ -124,11 +171,15 @@ class AnyResults(Results):
             schema = self._adapter.json_schema()
         if "properties" in schema:
             return schema
-        # Where nothing is known of a result, a model still reads that the call was planned.
-        value: JsonObject = schema if schema.get("type", "object") != "object" else {"type": "string"}
+
+        # Any other result is recorded in the field ``_WRAPPED``. If its shape is unknown, a dry run makes up a text,
+        # from which the model still learns that the call was planned.
+        has_unknown_shape = schema.get("type", "object") == "object"
+        value: JsonObject = {"type": "string"} if has_unknown_shape else schema
         return {"type": "object", "properties": {_WRAPPED: value}, "$defs": schema.get("$defs", {})}
 
     def _from_json(self, fields: JsonObject) -> object:
+        """Rebuild a value from its recorded fields alone, as the return annotation describes it."""
         return self._adapter.validate_json(json.dumps(_unwrapped(fields)))
 
 
@@ -143,28 +194,56 @@ class _Converted(dict[str, object]):
 
 def as_plain(recorded: BaseModel) -> object:
     """A recorded value without its classes: its objects are dicts whose keys are attributes too."""
-    return json.loads(json.dumps(_unwrapped(recorded.model_dump(exclude={EXACT_VALUE}))), object_hook=_Converted)
+    value = _unwrapped(recorded.model_dump(exclude={EXACT_VALUE}))
+    # The round trip through text applies the hook to the objects at every depth.
+    return json.loads(json.dumps(value), object_hook=_Converted)
+
+
+def _as_literal(value: object) -> list[str] | None:
+    """Encode a value as a Python literal; None unless evaluating that literal gives an equal value."""
+    with suppress(Exception):
+        literal = ascii(value)
+        if ast.literal_eval(literal) == value:
+            return [_LITERAL, literal]
+    return None
 
 
 def _converted(value: object) -> object:
-    """The data of an SDK's object or of a NumPy value. Raises ``StopIteration`` for any other object."""
-    names = ("model_dump", "to_dict" if has_fields_as_dict(value) else "tolist")
-    return next(getattr(value, name)() for name in names if hasattr(type(value), name))
+    """Return the data of an SDK's object or of a NumPy value. Raises ``TypeError`` for any other object."""
+    convertible: Any = value
+    if hasattr(type(value), "model_dump"):
+        return convertible.model_dump()
+    if has_fields_as_dict(value):
+        return convertible.to_dict()
+    if hasattr(type(value), "tolist"):
+        return convertible.tolist()
+    raise TypeError(f"a {type(value).__name__} has no data to record")
 
 
 def _as_fields(plain: JsonValue) -> JsonObject:
-    is_object = isinstance(plain, dict) and plain.keys() != {_WRAPPED} and EXACT_VALUE not in plain
-    return cast("JsonObject", plain) if is_object else {_WRAPPED: plain}
+    """Convert a JSON value to the fields of a record, which is always an object. ``_unwrapped`` reverses this."""
+    if not isinstance(plain, dict):
+        return {_WRAPPED: plain}
+    # An object is wrapped too if it could be mistaken for a wrapper, or has the field that we reserve.
+    is_ambiguous = plain.keys() == {_WRAPPED} or EXACT_VALUE in plain
+    return {_WRAPPED: plain} if is_ambiguous else plain
 
 
 def _unwrapped(fields: JsonObject) -> JsonValue:
+    """The value that ``_as_fields`` was given."""
     return fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields
 
 
-def _unchanged(fields: JsonObject, restored: object) -> object:
-    """Return ``restored`` if it matches the recorded fields. Raises ``ToolRefused`` if not, as after a class change."""
-    stored, read = _unwrapped(fields), as_json(restored)
-    if changed := difference(stored, read, values=False) or difference(stored, read, values=True):
+def _require_unchanged(fields: JsonObject, restored: object) -> object:
+    """Return ``restored`` if it matches the recorded fields, and otherwise raise ``ToolRefused``.
+
+    If a deployment has renamed a field of the result's class, the undo could silently get that field's default.
+    """
+    stored = _unwrapped(fields)
+    read = as_json(restored)
+    # The first comparison finds a field that is lost, and the second a value that has changed.
+    changed = difference(stored, read, values=False) or difference(stored, read, values=True)
+    if changed:
         raise ToolRefused(f"the call's result can't be read: {changed}")
     return restored
 
@@ -179,22 +258,30 @@ def _declared_classes(annotation: object) -> set[type]:
     hints = [annotation]
     while hints:
         hint = hints.pop()
-        # A ``Literal`` has members of enumerations as its arguments.
-        hints += [type(hint)] if isinstance(hint, Enum) else get_args(hint)
+        if isinstance(hint, Enum):
+            # The arguments of a ``Literal`` can be members of an enumeration.
+            hints.append(type(hint))
+        else:
+            hints += get_args(hint)
+
+        # The origin of a generic such as ``Page[Order]`` is ``Page``.
         origin = get_origin(hint) or hint
-        if isinstance(origin, type) and origin not in classes and (_is_restored(origin) or is_typeddict(origin)):
+        if not isinstance(origin, type) or origin in classes:
+            continue
+        if _is_restored(origin) or is_typeddict(origin):
             classes.add(origin)
             hints += _hints_of_fields(origin)
     return classes
 
 
 def _hints_of_fields(record: type[object]) -> list[object]:
+    """The annotations of the fields of a model, dataclass, named tuple or TypedDict."""
     if issubclass(record, BaseModel):
         return [field.annotation for field in record.model_fields.values()]
     try:
         return [*get_type_hints(record).values()]
     except NameError:
-        # They name something that is imported only for type checkers.
+        # The annotations name something that is imported only for type checkers.
         return []
 
 
@@ -202,6 +289,7 @@ def _classes_in(value: object) -> Iterator[type]:
     """Yield the classes of the models, dataclasses, enums and similar objects in a value, recursively."""
     if _is_restored(type(value)):
         yield type(value)
+
     parts: Iterable[object] = ()
     if isinstance(value, Mapping):
         parts = [*cast("Mapping[object, object]", value).items()]

@@ -1,12 +1,15 @@
-# ruff: noqa: SLF001 - ``_run``, ``_arun`` and ``_to_args_and_kwargs`` are the extension points of ``BaseTool``
-# pyright: reportPrivateUsage=false
-"""``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
+"""``SagaTool``: a LangChain tool whose calls are steps of the transaction around them.
+
+A decorator such as ``compensable`` returns a ``SagaTool``, which has the name and the schema of the user's tool. When a
+graph calls it, LangChain runs it like any other tool. But instead of the user's code, its ``_run`` does this:
+
+1. It finds the ``Scope`` around the call: the run of a wrapped graph, or a ``with sagas.transaction()`` block.
+2. It hands the call to that scope, as an ``Invocation``.
+3. The scope makes the call a step of its saga, and runs the user's code once the saga has recorded the step.
+"""
 
 import inspect
-import json
-import keyword
-from collections.abc import Awaitable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, wraps
@@ -15,22 +18,29 @@ from typing import Annotated, Any, Generic, Protocol, cast
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langchain_core.tools import BaseTool, StructuredTool
-from langchain_core.tools import Tool as SimpleTool
+from langchain_core.tools import BaseTool
 from langgraph.types import Command
-from pydantic import Field, GetPydanticSchema, JsonValue, SkipValidation
+from pydantic import Field, GetPydanticSchema
 from pydantic_core import to_json
 from temporalio import activity
 from typing_extensions import override
 
 from countermand.saga.execution.attempts import in_thread
-from countermand.saga.model.errors import NoTransaction, ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
+from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import Effect, StepContext, Undone
+from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration
-from countermand.tools.functions import IS_TOOL, Function, call_function, hints_of
-from countermand.tools.results import Results, failure_in
+from countermand.tools.functions import Function, call_function
+from countermand.tools.langchain.internals import (
+    WrappingTool,
+    code_of,
+    injected_names,
+    is_async,
+    parse,
+    start,
+    without_injected,
+)
+from countermand.tools.results import Results
 
 SCOPE = "__countermand"
 """The entry of a run's ``configurable`` that holds its ``Scope``. LangGraph stores no entry with this prefix."""
@@ -41,7 +51,12 @@ DECLARED = "countermand_effect"
 
 @dataclass(frozen=True)
 class StepParameters:
-    """The parameters of a tool's function that its step fills, and that the model does not see."""
+    """The parameters of a tool's function that its step fills, and that the model does not see.
+
+    Attributes:
+        keys: The parameters that get the step's idempotency key.
+        contexts: The parameters that get its ``StepContext``.
+    """
 
     keys: frozenset[str]
     contexts: frozenset[str]
@@ -56,9 +71,13 @@ class Definition:
     """What a ``SagaTool`` adds to the tool that it wraps.
 
     Attributes:
+        tool: The tool as a saga knows it.
+        results: How its results are recorded and restored.
+        declared: What its decorator was given.
+        parameters: The parameters that its step fills.
         needs_principal: Whether one of its callbacks, such as its undo or probe, takes a ``principal`` parameter.
-        on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
-        script_tools: If it runs plan scripts, the tools that these may call.
+        on_worker: Whether the wrapped tool has only a schema, and the activity runs ``tool.forward`` on a worker.
+        script_tools: If the tool runs plan scripts, the tools that the scripts may call.
     """
 
     tool: AnyTool
@@ -97,24 +116,29 @@ class Invocation:
     @cached_property
     def chosen(self) -> dict[str, object]:
         """The arguments without the injected ones."""
-        return self.tool._filter_injected_args(dict(self.arguments))  # pyright: ignore[reportPrivateUsage]
+        return without_injected(self.tool, self.arguments)
 
     def run(self, step: StepContext | None) -> object:
-        """Run the tool's code in this thread."""
+        """Run the tool's code in this thread. ``step`` is None for a call outside of a transaction."""
         manager = self.run_manager
-        manager = manager.get_sync() if isinstance(manager, AsyncCallbackManagerForToolRun) else manager
+        if isinstance(manager, AsyncCallbackManagerForToolRun):
+            # An async graph has called a sync tool, whose code can't await the manager's methods.
+            manager = manager.get_sync()
         return start(self.tool.wrapped, self._arguments(step), self.config, manager, asynchronous=False)
 
     async def arun(self, step: StepContext | None) -> object:
         """Run the tool's code on this event loop, or in a thread if it is synchronous."""
         if not is_async(self.tool.wrapped):
             return await in_thread(lambda: self.run(step))
-        return await cast(
-            "Any", start(self.tool.wrapped, self._arguments(step), self.config, self.run_manager, asynchronous=True)
-        )
+        running = start(self.tool.wrapped, self._arguments(step), self.config, self.run_manager, asynchronous=True)
+        return await cast("Awaitable[object]", running)
 
     def _arguments(self, step: StepContext | None) -> Mapping[str, object]:
-        return {**self.arguments, **(self.tool.definition.parameters.values(step) if step else {})}
+        """The call's arguments, together with those that its step supplies, such as the idempotency key."""
+        arguments = dict(self.arguments)
+        if step:
+            arguments.update(self.tool.definition.parameters.values(step))
+        return arguments
 
 
 class Scope(Protocol):
@@ -122,7 +146,7 @@ class Scope(Protocol):
 
     @property
     def outer(self) -> Sequence["Scope"]:
-        """The scopes that it is nested in."""
+        """The scopes that this scope is nested in."""
         ...
 
     def call(self, invocation: Invocation) -> object:
@@ -148,22 +172,37 @@ block_scope: ContextVar[Scope | None] = ContextVar("countermand_scope", default=
 
 def current_scope(config: RunnableConfig | None = None) -> Scope | None:
     """The innermost graph run or block that a config or the calling code belongs to."""
-    run, block = _scope_in(config or {}) or _scope_in(ensure_config()), block_scope.get()
-    return block if block and (run is None or run in block.outer) else run
+    run = _scope_in(config or {}) or _scope_in(ensure_config())
+    block = block_scope.get()
+    if not block:
+        return run
+    if run is None:
+        return block
+    # Both exist: either a node of the graph has opened the block, or the graph runs inside of the block.
+    is_block_inside_run = run in block.outer
+    return block if is_block_inside_run else run
 
 
 def _scope_in(config: RunnableConfig) -> Scope | None:
-    """Find the scope in a config's ``configurable``, or in its callbacks: a graph on its own thread has only those."""
+    """Find the scope of the graph run that a config belongs to."""
+    if scope := config.get("configurable", {}).get(SCOPE):
+        return scope
+
+    # A graph that is invoked with a thread of its own does not inherit the ``configurable``, but only the callbacks.
     callbacks = config.get("callbacks")
-    handlers = callbacks if isinstance(callbacks, list) else callbacks.handlers if callbacks else []
-    scopes = (getattr(handler, "countermand_scope", None) for handler in reversed(handlers))
-    return config.get("configurable", {}).get(SCOPE) or next(filter(None, scopes), None)
+    if not callbacks:
+        return None
+    handlers = callbacks if isinstance(callbacks, list) else callbacks.handlers
+    # The handler of the innermost run was added last.
+    for handler in reversed(handlers):
+        if scope := getattr(handler, "countermand_scope", None):
+            return scope
+    return None
 
 
-class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
+class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly."""
 
-    wrapped: SkipValidation[BaseTool] = Field(exclude=True, repr=False)
     definition: Annotated[Definition, GetPydanticSchema(lambda _, schema_of: schema_of(Any))] = Field(
         exclude=True, repr=False
     )
@@ -180,14 +219,11 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
 
         @wraps(code)
         def call(*args: object, **kwargs: object) -> object:
-            return (self if current_scope() else code)(*args, **kwargs)
+            if current_scope():
+                return self(*args, **kwargs)
+            return code(*args, **kwargs)
 
         return call
-
-    @cached_property
-    @override
-    def _injected_args_keys(self) -> frozenset[str]:
-        return self.wrapped._injected_args_keys
 
     @property
     def __name__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -200,23 +236,27 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         return f"{self.name}: {self.description}"
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
-        """Call it like the function that it decorates; await the result if that is async."""
+        """Call the tool like the function that it decorates; await the result if that function is async."""
         names = list(self.args)
-        if len(args) > len(names) or kwargs.keys() - {*names[len(args) :], *self._injected_args_keys}:
+        allowed_by_keyword = {*names[len(args) :], *injected_names(self)}
+        if len(args) > len(names) or not allowed_by_keyword.issuperset(kwargs):
             raise TypeError(f"{self.name}() takes the arguments ({', '.join(names)})")
+
         given = dict(zip(names, args, strict=False)) | kwargs
-        return self.ainvoke(given) if inspect.iscoroutinefunction(code_of(self.wrapped)) else self.invoke(given)
+        if inspect.iscoroutinefunction(code_of(self.wrapped)):
+            return self.ainvoke(given)
+        return self.invoke(given)
 
     @override
-    def _to_args_and_kwargs(
-        self, tool_input: str | dict[str, Any], tool_call_id: str | None
-    ) -> tuple[tuple[str, ...], dict[str, Any]]:
+    def _parse_call(self, tool_input: str | dict[str, Any], call_id: str | None) -> dict[str, Any]:
         try:
-            return (), {"arguments": parse(self.wrapped, tool_input, tool_call_id), "call_id": tool_call_id}
+            arguments = parse(self.wrapped, tool_input, call_id)
         except Exception:
+            # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.declaration, tool_input, tool_call_id)
+                scope.note_unparsed(self.declaration, tool_input, call_id)
             raise
+        return {"arguments": arguments, "call_id": call_id}
 
     @override
     def _run(
@@ -228,8 +268,10 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
     ) -> object:
         if inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
-        invocation, scope = Invocation(self, arguments, call_id, config or {}, run_manager), self._scope(config)
-        return scope.call(invocation) if scope else invocation.run(None)
+        invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
+        if scope := self._scope(config):
+            return scope.call(invocation)
+        return invocation.run(None)
 
     @override
     async def _arun(
@@ -239,63 +281,41 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         config: RunnableConfig,
         run_manager: AsyncCallbackManagerForToolRun | None = None,
     ) -> object:
-        invocation, scope = Invocation(self, arguments, call_id, config or {}, run_manager), self._scope(config)
-        return await (scope.acall(invocation) if scope else invocation.arun(None))
+        invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
+        if scope := self._scope(config):
+            return await scope.acall(invocation)
+        return await invocation.arun(None)
 
     def _scope(self, config: RunnableConfig) -> Scope | None:
-        """Return the call's scope, or None if it needs no transaction because it is a read or part of an undo."""
+        """Return the call's scope, or None if the call needs no transaction because it is a read or part of an undo.
+
+        Raises:
+            NoTransaction: The call needs a transaction, and there is none.
+        """
         scope = current_scope(config)
-        undoing = activity.in_activity() and ":undo" in activity.info().activity_id
-        if scope is None and (self.definition.on_worker or not (undoing or self.declaration.effect is Effect.READ)):
+        if scope is not None:
+            return scope
+        if self.definition.on_worker:
+            # Such a tool has no code in this process, so even a read has to be a step.
             raise NoTransaction(self.name)
-        return scope
 
-
-# Calls the code of a LangChain tool directly: LangChain's error handling would return an error like a result.
-
-
-def is_async(tool: BaseTool) -> bool:
-    """Whether a tool has an asynchronous implementation."""
-    if isinstance(tool, StructuredTool | SimpleTool):
-        return tool.coroutine is not None
-    return type(tool)._arun is not BaseTool._arun
-
-
-def code_of(tool: BaseTool) -> Function:
-    """The function that the tool's author wrote."""
-    return getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
-
-
-def parse(tool: BaseTool, given: str | Mapping[str, object], call_id: str | None = None) -> dict[str, Any]:
-    """A call's validated arguments by name, with the injected ones. Raises ``pydantic.ValidationError``."""
-    if isinstance(tool, SimpleTool) and not isinstance(given, str) and len(given) == 1:
-        # It takes its single input under any name.
-        given = dict(zip(tool.args, given.values(), strict=False))
-    positional, named = tool._to_args_and_kwargs(given if isinstance(given, str) else dict(given), call_id)
-    return {**dict(zip(tool.args if positional else (), positional, strict=False)), **named}
-
-
-def start(
-    tool: BaseTool,
-    arguments: Mapping[str, object],
-    config: RunnableConfig,
-    run_manager: object = None,
-    *,
-    asynchronous: bool,
-) -> object:
-    """Run the tool's code with parsed arguments; returns its result, or a coroutine."""
-    method = tool._arun if asynchronous else tool._run
-    extras: dict[str, object] = {name: config for name, hint in hints_of(method).items() if hint is RunnableConfig}
-    if "run_manager" in inspect.signature(method).parameters:
-        extras["run_manager"] = run_manager
-    return method(*arguments.values(), **extras) if isinstance(tool, SimpleTool) else method(**arguments, **extras)
+        # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
+        is_in_undo = activity.in_activity() and ":undo" in activity.info().activity_id
+        if is_in_undo or self.declaration.effect is Effect.READ:
+            return None
+        raise NoTransaction(self.name)
 
 
 async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> object:
-    """Run the tool's code outside of a graph."""
+    """Run a tool's code outside of a graph. Unlike with ``ainvoke``, no error handler turns an error into a result."""
     if is_async(tool):
-        return await cast("Any", start(tool, arguments, ensure_config(), asynchronous=True))
+        running = start(tool, arguments, ensure_config(), asynchronous=True)
+        return await cast("Awaitable[object]", running)
     return await call_function(start, tool, arguments, ensure_config(), asynchronous=False)
+
+
+# A LangChain tool can return its answer in many forms: a plain value, a ``ToolMessage``, a ``Command`` with such a
+# message, a tuple of content and artifact, or a list of content blocks. The functions below look inside of them.
 
 
 def message_in(result: object) -> ToolMessage | None:
@@ -320,127 +340,23 @@ def content_of(result: object) -> object:
     """The part of a result that a model reads: without its artifact, its message or its text block around it."""
     if message := message_in(result):
         return message.text
-    content: object = cast("Any", result)[0] if type(result) is tuple and result else cast("Any", result)
-    match cast("Any", content)[:1] if type(content) is list else None:
-        case [{"type": "text", "text": str(text)}]:
-            return text
-        case _:
-            return cast("Any", content)
+
+    content: Any = result
+    if type(result) is tuple and result:
+        # The tuple is the content and the artifact.
+        content = cast("tuple[object, ...]", result)[0]
+
+    if type(content) is list:
+        # Of a list of content blocks, as from an MCP server, the first block counts if it is text.
+        match cast("list[object]", content)[:1]:
+            case [{"type": "text", "text": str(text)}]:
+                return text
+            case _:
+                pass
+    return cast("object", content)
 
 
 def text_of(result: object) -> str:
     """A result as a model reads it."""
     content = content_of(result)
     return content if isinstance(content, str) else to_json(content, fallback=str, bytes_mode="base64").decode()
-
-
-def as_function(tool: BaseTool) -> Function:
-    """Wrap a tool for use as an undo: a function with the tool's parameters, including those that a graph injects."""
-    tool = getattr(tool, "wrapped", tool)
-    if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
-        raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
-
-    signature, names = inspect.signature(code_of(tool)), dict[str, str]()
-    required: Collection[str] = ()
-    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
-        schema = tool.args_schema if isinstance(tool.args_schema, dict) else tool.get_input_jsonschema()
-        names = {_parameter_for(tool, name): name for name in (tool.args if "properties" in schema else ())}
-        required = schema.get("required", ())
-        defaults = {parameter: signature.empty if name in required else None for parameter, name in names.items()}
-        signature = inspect.Signature(
-            [
-                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
-                for name, default in defaults.items()
-            ]
-        )
-    # None stands for an argument that the call has left out, unless the tool can take it.
-    not_nullable = {name for name in names.values() if name not in required and not _is_nullable(tool.args[name])}
-
-    async def call(**arguments: object) -> object:
-        named = {names.get(parameter, parameter): value for parameter, value in arguments.items()}
-        given = {name: value for name, value in named.items() if value is not None or name not in not_nullable}
-        result = await run_detached(tool, parse(tool, given))
-        if (error := error_in(result)) is not None:
-            raise ToolUnavailable(error)
-        return _answer_in(result) if tool.response_format == "content_and_artifact" else result
-
-    call.__name__, call.__doc__ = tool.name, tool.description
-    vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
-    setattr(call, IS_TOOL, True)
-    return call
-
-
-def as_reader(tool: BaseTool) -> Function:
-    """Wrap a tool for use as ``read``. An MCP tool answers with JSON in a text, which becomes the object's fields."""
-    call = as_function(tool)
-
-    @wraps(call)
-    async def read(**arguments: object) -> object:
-        answer = await cast("Awaitable[object]", call(**arguments))
-        if answer == []:
-            # An MCP server has returned no content.
-            return None
-        if isinstance(answer, str):
-            with suppress(ValueError):
-                return json.loads(answer)
-        return answer
-
-    return read
-
-
-def as_writer(tool: BaseTool, read: Function, version: str | None) -> Function:
-    """Wrap a tool for use as ``write``. Its arguments are those that ``read`` takes, the fields, and the version."""
-    call = as_function(tool)
-    taken = inspect.signature(call).parameters
-    identifying = [parameter for name, parameter in inspect.signature(read).parameters.items() if name in taken]
-    added = ["value", *(["version"] if version else [])]
-
-    async def write(value: Mapping[str, object], **arguments: object) -> object:
-        fields = dict(value) if version is None else {**value, version: arguments.pop("version")}
-        if unknown := fields.keys() - taken.keys():
-            # The call has added a field, which nobody could know before it.
-            raise ToolRefused(f"{tool.name} can't set {min(unknown)!r}: list only its arguments in fields=")
-        return await cast("Awaitable[object]", call(**{**arguments, **fields}))
-
-    parameters = [*identifying, *(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in added)]
-    vars(write).update(__signature__=inspect.Signature(parameters))
-    return write
-
-
-def _parameter_for(tool: BaseTool, name: str) -> str:
-    """Return the Python parameter name for an argument in an undo tool's schema."""
-    if is_key(name) or is_original_key(name):
-        return KEY if is_key(name) else ORIGINAL_KEY
-    if not name.isidentifier():
-        raise ToolDeclarationError(
-            f"tool {tool.name!r} can't be an undo, as it takes {name!r}, which is not a Python identifier: pass a "
-            "function that calls the tool"
-        )
-    return f"_{name}" if keyword.iskeyword(name) else name
-
-
-def _is_nullable(field: JsonValue) -> bool:
-    match field:
-        case {"type": "null"}:
-            return True
-        case {"type": [*types]}:
-            return "null" in types
-        case {"anyOf": [*branches]} | {"oneOf": [*branches]}:
-            return any(map(_is_nullable, branches))
-        case _:
-            return False
-
-
-def _answer_in(result: object) -> object:
-    """Extract an undo's outcome from its content and artifact, where MCP adapters put the structured result."""
-    artifact = cast("tuple[object, JsonValue]", result)[-1] if type(result) is tuple else None
-    structured = artifact.get("structured_content") if isinstance(artifact, dict) else None
-    if failure_in(structured, {}):
-        return structured
-    match structured:
-        case {"result": False}:
-            return False
-        case {"effective": False}:
-            return Undone(effective=False)
-        case _:
-            return content_of(cast("object", result))

@@ -113,7 +113,7 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
 
 
 def _compose(call: StepContext, *, sender: str, to: str, subject: str, body: str) -> EmailMessage:
-    """Build a message whose id and headers name its step, so that a person can trace it in the server's log."""
+    """Build a message. Its id is a digest of the step's key, and a header has the key itself."""
     digest = sha256(call.step_key.encode()).hexdigest()[:32]
     domain = sender.partition("@")[2]
 

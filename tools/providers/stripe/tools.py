@@ -152,7 +152,7 @@ async def completions_in(payload: bytes, signature: str) -> list[Completion]:
     if not keys:
         return []
 
-    # Anyone with access to the account can edit metadata, so a key may not be valid for a ``Completion``.
+    # ``Completion`` rejects a text that is not the key of a step. No step waits for such an event.
     with suppress(ValidationError):
         if subject.object == "payment_intent":
             return _payment_completions(keys)
