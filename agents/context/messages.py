@@ -119,7 +119,8 @@ def open_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
             call_id = call["id"] or ""
             if results_left[call_id] == 0:
                 unanswered.append(call)
-            results_left[call_id] -= 1
+            else:
+                results_left[call_id] -= 1
     return unanswered
 
 
