@@ -58,6 +58,7 @@ _WITHOUT_SPAN = frozenset(
         "StoredData",
         "ResidualsWorkflow",
         "LimitsWorkflow",
+        "LocksWorkflow",
         "RetryActivity",
         "Janitor",
     }

@@ -33,6 +33,7 @@ from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
 from countermand.agents.serving.state import as_chat_graph
 from countermand.application.client import Countermand
 from countermand.application.loading import load_application
+from countermand.saga.model.activity_inputs import UNAVAILABLE
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Frozen, JsonObject, Principal
@@ -217,8 +218,7 @@ class ToolInterceptor(Interceptor):
             key = (info.workflow_id, info.activity_id)
             self._failures_by_activity[key] += 1
             if ":undo" in info.activity_id and self._failures_by_activity[key] >= _UNDO_ATTEMPTS:
-                message = error.message if isinstance(error, ApplicationError) else repr(error)
-                raise failure(message) from None
+                raise failure(_message_of(error)) from None
             raise
 
     @override
@@ -247,7 +247,14 @@ def input_of(given: ExecuteActivityInput, kind: type[Frozen]) -> Any:  # noqa: A
             return decoded
 
 
-def failure(message: str, kind: str = "ToolUnavailable", *, final: bool = True) -> ApplicationError:
+def _message_of(error: Exception) -> str:
+    """Describe an undo's error. The message of an unexpected one, such as a ``KeyError``, says little by itself."""
+    if not isinstance(error, ApplicationError):
+        return repr(error)
+    return error.message if error.type in {None, UNAVAILABLE} else f"{error.type}: {error.message}"
+
+
+def failure(message: str, kind: str = UNAVAILABLE, *, final: bool = True) -> ApplicationError:
     """Build an ``ApplicationError`` that fails an activity without being logged by the worker."""
     return ApplicationError(message, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
 

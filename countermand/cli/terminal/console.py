@@ -61,7 +61,18 @@ _CODES = {
     "needs_attention": NEEDS_ATTENTION,
 }
 
-_BEST_TO_WORST = (COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, KEPT, COMPENSATING, NEEDS_ATTENTION, ERROR)
+_BEST_TO_WORST = (
+    COMMITTED,
+    NO_EFFECT,
+    OPEN,
+    USAGE,
+    COMPENSATED,
+    PARTLY_COMPENSATED,
+    KEPT,
+    COMPENSATING,
+    NEEDS_ATTENTION,
+    ERROR,
+)
 
 _CONTROL_CHARACTERS = re.compile(
     r"[\x00-\x08\x0b-\x1f\x7f-\x9f"  # C0 except newline and tab, DEL, C1: escape sequences start with these

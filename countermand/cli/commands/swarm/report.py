@@ -19,6 +19,7 @@ from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.console import csv_cell, one_line, visible
 from countermand.saga.model.policy import in_major_units
+from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.model.wording import counted
 
 BINS = 20
@@ -213,9 +214,13 @@ def _residuals(lines: Iterable[ReportLine]) -> str:
     rows: list[tuple[object, ...]] = []
     for line in lines:
         for residual in line.residuals:
-            command = Code(f"countermand saga resolve {line.saga} {residual.step_no} --retry")
-            rows.append((line.number, residual.message, command))
-    return _table(("line", "effect", "undo it with"), rows)
+            if residual.status is ResidualStatus.FAILED:
+                command = f"countermand saga resolve {line.saga} {residual.step_no} --retry"
+            else:
+                # Only a failed undo can be tried again. This command shows the choices for any other residual.
+                command = f"countermand saga show {line.saga}"
+            rows.append((line.number, residual.message, Code(command)))
+    return _table(("line", "effect", "next"), rows)
 
 
 def _uncommitted(lines: Iterable[ReportLine]) -> str:
