@@ -18,7 +18,7 @@ from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
 from countermand.cli.commands.swarm.report import as_csv, as_html
 from countermand.saga import Cause, CauseKind
-from countermand.saga.model.reports import Compensation, Residual, StepReport
+from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.types import Outcome
 from order_desk.payments import authorize_payment, capture_payment
 from order_desk.testing import DemoEnv
@@ -49,7 +49,9 @@ def line(number: int, state: SagaState, **more: object) -> ReportLine:
 @pytest.fixture
 def report() -> SwarmReport:
     refused = Cause(kind=CauseKind.REFUSED, step_no=7, message="no <route> & no mail")
-    left = Residual(step_no=4, key="b/l3:4", tool="provision_cluster", message="a cluster stands")
+    left = Residual(
+        step_no=4, key="b/l3:4", tool="provision_cluster", message="a cluster stands", status=ResidualStatus.FAILED
+    )
     lines = [
         line(1, SagaState.COMMITTED),
         line(2, SagaState.COMPENSATED, cause=refused, tool="register_domain_route", returned={"usd": 6_700}),
