@@ -539,6 +539,7 @@ class CallMemo:
             entry.excused = excused
 
     def _find_without_effect(self, tool: str, call_id: str) -> Entry | None:
+        """Find the entry of a model's call that has reached its tool but had no effect, as one awaiting an approval."""
         for entry in self.entries:
             if entry.tool == tool and call_id in entry.call_ids and not entry.done:
                 return entry

@@ -407,6 +407,7 @@ def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> 
 
 
 def _as_new_message(message: Mapping[str, Any], *, masks: bool) -> NewMessage:
+    """Reduce a message to its text; and, if it answers a call, to that call's tool and id."""
     content = for_recording(message["content"]) if masks else as_json(message["content"])
     text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
     call_id = message.get("tool_call_id")

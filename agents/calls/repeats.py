@@ -243,6 +243,7 @@ async def _effects_as_residuals(client: Client, report: SagaReport) -> tuple[Res
 
 
 def _as_residual(step: StepReport) -> Residual:
+    """Describe a step whose effect remains: as in effect if it is done, and as in doubt if its outcome is not known."""
     if step.outcome is Outcome.DONE:
         message = f"{step.tool} had its effect"
         status = ResidualStatus.IN_EFFECT

@@ -121,6 +121,7 @@ class CallScope:
                 await AsyncCaller(self.transaction.engine.submit, save).wait()
 
     def _call(self, invocation: Invocation) -> object:
+        """Make the call. A step runs on the engine's loop, and this thread runs the tool's code while it waits."""
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
@@ -130,6 +131,7 @@ class CallScope:
             return step.for_caller(call.returns(step.result()))
 
     async def _acall(self, invocation: Invocation) -> object:
+        """Make the call. A step runs on the engine's loop, and this loop runs the tool's code while it waits."""
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
