@@ -149,6 +149,10 @@ def check_leaf(
     stored: StoredReceipt, rows: Sequence[StoredEntry], leaf: int, keyring: Keyring
 ) -> tuple[CheckedLeaf | None, list[Finding]]:
     """Verify one leaf. Returns its parsed content (None if its receipt is unreadable) and the findings."""
+    if not _has_declared_types(stored, rows):
+        message = "a column of the receipt or of an entry has a value of the wrong type"
+        return None, [Finding(kind=FindingKind.RECEIPT_BROKEN, message=message, leaf=leaf)]
+
     findings: list[Finding] = []
 
     def report(kind: FindingKind, message: str, entry: int | None = None) -> None:
@@ -181,6 +185,13 @@ def check_leaf(
     for seq, message in _steps_without_verdict(entries):
         report(FindingKind.STEP_WITHOUT_VERDICT, message, seq)
     return CheckedLeaf(receipt, entries), findings
+
+
+def _has_declared_types(stored: StoredReceipt, rows: Sequence[StoredEntry]) -> bool:
+    """Whether a leaf's columns have their types. SQLite stores any value in any column."""
+    numbers = [stored.n, *(row.seq for row in rows)]
+    texts = [stored.saga, stored.content, stored.body, *(row.body for row in rows)]
+    return all(type(number) is int for number in numbers) and all(type(text) is str for text in texts)
 
 
 def read_leaf(leaf: Leaf) -> CheckedLeaf:

@@ -70,6 +70,22 @@ def test_it_does_not_excuse_a_change_in_the_backup(trail: Trail) -> None:
     assert kinds(trail) == {FindingKind.ENTRY_EDITED}
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "insert into audit_entries (leaf, seq, body) values (0, 1.5, '{}')",
+        "update audit_entries set seq = 'x' where leaf = 0 and seq = 1",
+        "update audit_receipts set n = 'x' where leaf = 0",
+    ],
+)
+def test_it_does_not_excuse_a_value_of_the_wrong_type(trail: Trail, change: str) -> None:
+    lose(trail, "a")
+    trail.tamper(change)
+    declare(trail)
+
+    assert FindingKind.RECEIPT_BROKEN in kinds(trail)
+
+
 def test_it_does_not_excuse_a_fork_before_it(trail: Trail) -> None:
     lose(trail, "a")
     trail.append_elsewhere("b", order("b"))
