@@ -12,6 +12,10 @@ Each function that a tool declares becomes an activity. A tool ``book`` may have
 
 A refusal must be certain, so only ``ToolRefused`` makes a call count as refused. After any other exception, and after
 a timeout, the call may have had its effect.
+
+A call is *pending* if its provider has accepted it, and finishes it later. A *check* repeats an undo, because a call
+that got no answer may land after it. The *watch* for such a call ends with its last check (``step.py``). A ``Watcher``
+has nothing to do with that: it only observes attempts.
 """
 
 import asyncio
@@ -144,6 +148,7 @@ def activities_of(
         if tool.undo_name:
             made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
             made[preview_name(tool.name)] = _preview(tool, attempts)
+        # A read may be pending too, and is then polled by ``_read_again``.
         if tool.probe or tool.effect is Effect.READ:
             made[probe_name(tool)] = _probe(tool, attempts)
         if tool.tracking and tool.tracking.before:
@@ -172,6 +177,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Acti
             if output.failure is not None:
                 ending.phase = "refused" if output.failure.kind is CauseKind.REFUSED else "failed"
 
+        # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
         if tool.tracking is None or output.result is None or output.failure is not None:
             return output
         snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, attempts=attempts)
@@ -233,8 +239,10 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
     try:
         return await tool.forward(call, args)
     except ToolRefused as error:
+        # No earlier attempt at a read can have an effect, so this refusal is certain.
         if tool.effect is Effect.READ:
             raise
+        # A ``PresumedRefusal`` may stand for HTTP 429, which can say how long to wait.
         pause = error.retry_after if isinstance(error, PresumedRefusal) else None
         message = f"refused ({error}), but an earlier attempt may still be running"
         raise ToolUnavailable(message, retry_after=pause) from error
@@ -339,6 +347,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
 
         stored = Payloads(step.args, step.result, step.snapshot)
         if step.left_out is not None:
+            # They were too large for the activity's input, so they are read from the saga's history.
             stored = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args = recorded_args(tool, stored.args)
         call = _this_attempt(step.call, stored.snapshot)
@@ -385,6 +394,8 @@ async def _check_not_restored(call: StepContext) -> None:
         return
     except Exception:  # noqa: BLE001 - a rollback must not depend on the database
         return
+    # A saga writes its record when it closes, so one that is still undoing has none, unless it has closed once before.
+    # If it was rolled back completely then, the same undos are harmless.
     if closed is not None and closed.state is not SagaState.COMPENSATED:
         raise ToolRefused(f"not undone, because the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
@@ -407,6 +418,7 @@ def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
 
+        # Say the call's thread still runs in this worker. "Not landed" would then be true only for the moment.
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
         result = None

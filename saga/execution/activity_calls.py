@@ -3,6 +3,10 @@
 This module chooses their task queues, timeouts and retries. A step of a plan can run on any worker. A step of a user's
 graph has a ``queue``: that of the process which runs the graph, and so has the tool's code and its environment. The
 call itself runs only there. Its read, probe and undo prefer that process, and go to any other once it is gone.
+
+If the graph runs on a worker and that worker is lost, the saga starts the run again elsewhere. A running call is then
+*orphaned* until the new run sends it again, and so *adopts* it: the call gets that run's ``queue`` and ``request``.
+A *stray attempt* is one that has ended without an answer, and may still take effect.
 """
 
 from collections.abc import Awaitable, Callable
@@ -91,6 +95,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     try:
         return await _run_forward(step, limits)
     except ActivityError as error:
+        # A call that another process has adopted meanwhile is repeated there, by the step runner.
         has_moved = step.call.queue != queue
         if not missed_heartbeat(error) or has_moved or _is_abandoned(step):
             raise
@@ -98,6 +103,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         was_adopted = step.call.request != request
         if queue is not None and limits.attempts == 1 and not was_adopted:
             return await _send_again_if_lost(step, error, limits)
+        # ``_limits_of`` chooses this short timeout only for a call that is safe to repeat.
         was_retried_quickly = limits.heartbeat_timeout == HEARTBEAT_TIMEOUT
         if not was_retried_quickly:
             raise
@@ -116,6 +122,7 @@ def _limits_of(step: Step, max_attempts: int) -> _Limits:
             attempts = max(1, attempts - 1)
 
     if attempts > 1 and step.adoptable:
+        # The call is bound to one process, but the saga replaces that process if it is lost.
         return _Limits(attempts, heartbeat_timeout=HEARTBEAT_TIMEOUT, pickup_timeout=_ONLY_ATTEMPT_LOST_AFTER)
 
     # A process may be silent for a while and yet alive: a tool that holds the GIL holds up its heartbeats too.
@@ -141,6 +148,7 @@ async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Li
     try:
         return await _run_forward(step, replace(limits, pickup_timeout=_CALLER_GONE), if_lost=True)
     except ActivityError as error:
+        # A process that does not take this activity is gone, so the call's probe and undo need not wait for it.
         step.caller_gone = _was_not_taken(error)
         may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
         if step.caller_gone or may_have_received_it:
@@ -159,6 +167,7 @@ async def _run_forward(step: Step, limits: _Limits, *, if_lost: bool = False) ->
         if_lost=if_lost,
     )
     if step.call.queue is not None:
+        # The process tells by this number whether it has missed an activity, which ``if_lost`` asks.
         step.sendings += 1
     step.activity = workflow.start_activity(
         step.tool.name,
@@ -284,6 +293,7 @@ def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None)
     return UndoInput(
         tool=given.tool,
         call=call,
+        # The undo of a reservation against a daily limit takes ``spent`` as one more argument.
         args={**given.args, "spent": True} if spent else given.args,
         result=given.result,
         snapshot=given.snapshot,

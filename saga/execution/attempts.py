@@ -159,11 +159,17 @@ class Attempts:
             await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)
             error = _error_of(task)
             if isinstance(error, NotCalled):
+                # This makes the step refused. After the cancel itself, its outcome would be unknown.
                 raise error from None
             raise
 
     def _stop_following(self, tool: AnyTool, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
-        """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late."""
+        """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late.
+
+        The *window* is the time in which finding no effect proves nothing: minutes if a request may be on its way
+        (``late_window``), and less if the provider may only be slow to show a change (``lag_window``).
+        """
+        # The provider knows a call that it has accepted as pending. A call that was not made has no effect.
         has_no_hidden_effect = isinstance(_error_of(ended), StillPending | NotCalled)
         if has_no_hidden_effect or not is_late:
             del self._followed[ended]
@@ -250,6 +256,7 @@ async def _await_start(outcome: Future[T], started: Future[None]) -> None:
     """Wait for a call's code to start, with the attempt's time limit suspended. Raises ``NotStarted``."""
     running = _running.get()
     if running is None or not running.allowance or running.limit is None:
+        # There is no time limit to suspend, or no allowance: only the first attempt at a call has one.
         return
     # An attempt has its allowance only once. Any later wait counts against its time limit.
     allowance = running.allowance

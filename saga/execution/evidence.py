@@ -8,6 +8,11 @@ it yet: the delete gets a 404, and the probe finds nothing either. So each undo 
     doubtful    the effect may only not be visible yet, so the saga checks again later
 
 A *fenced* tool needs no such doubt: its provider rejects a call after its undo, and shows a call at once.
+
+A *check* is a later repetition of an undo, for an effect that has arrived or become visible since. A tool that
+``undoes_by_key`` finds a call's effect by its idempotency key, so its undo is safe without the call's result. A call
+that its provider has accepted, and finishes later, is *pending* and has a ``reference``; a pending undo has an
+``undo_reference``.
 """
 
 import asyncio
@@ -82,8 +87,10 @@ async def verified_undo(
     Raises:
         ToolUnavailable: The probe still finds the effect.
     """
-    # Without an answer or a key, the undo asks the probe itself, and runs only for an effect that is visible.
+    # Whether the undo could miss an effect that its provider does not show yet. Without an answer or a key it can't:
+    # ``undo_on_evidence`` then runs the undo only for an effect that the probe finds, or that a reference names.
     may_be_hidden = (answered or tool.undoes_by_key) and not tool.fenced and not last_check
+    # The probes run within the undo's activity, and must leave it time for the undo itself.
     probing_seconds = tool.undo_timeout.total_seconds() / 2
 
     # A probe that lags finds nothing afterwards either. So its "gone" counts only if it has seen the effect before.
@@ -98,9 +105,12 @@ async def verified_undo(
         # No probe follows, since finding the effect would only repeat the undo with a key that has found nothing. If a
         # request may still arrive, the saga checks again anyway, with a new key.
         #
-        # But a call that was presumed to be refused gets no such check, unless this undo is doubtful. A call with a
-        # reference is no presumed refusal: its provider has accepted it.
+        # The exception is a *presumed refusal*. Say a tool has raised ``ToolException("no rooms")``, which it has not
+        # declared as a refusal. The call probably had no effect, and this undo by key is only a precaution. No request
+        # is on its way, so the saga checks again only if the evidence is doubtful. This code can't tell such a call
+        # from one that got no answer, except that a call with a reference was accepted by its provider.
         may_be_presumed_refusal = may_be_hidden and tool.probe is not None and call.reference is None
+        # If the probe has seen an effect that the undo has not found, the undo has missed it.
         return _with_evidence(undone, "doubtful" if was_visible or may_be_presumed_refusal else "returned")
 
     # A first undo that has had its effect is not repeated at once: the provider may only be slow to show the change.
@@ -111,6 +121,7 @@ async def verified_undo(
     if is_visible:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
 
+    # An undo's own word that it has removed the effect is enough only if there is no probe that could contradict it.
     probe_is_silent = was_visible is None and is_visible is None
     has_hit_effect = undone.effective and (was_visible or probe_is_silent)
     if may_be_hidden and not has_hit_effect:
@@ -223,6 +234,7 @@ async def _undo_by_probe(tool: AnyTool, undo: _Undo, call: StepContext, args: Ba
         pending_call = call.model_copy(update={"reference": accepted.pending.reference})
         return await _withdraw(tool, undo, pending_call, args)
 
+    # A check follows an undo that has stopped the pending call, or has seen it end.
     was_pending_until_now = _may_finish_later(tool, call) and not is_check
     if probed.answer is ProbeAnswer.LANDED:
         if was_pending_until_now:
@@ -231,6 +243,7 @@ async def _undo_by_probe(tool: AnyTool, undo: _Undo, call: StepContext, args: Ba
 
     if was_pending_until_now and not probed.failure:
         # Some probes find a pending call only once it has finished, so "not landed" does not mean that it has ended.
+        # Only a ``failure`` says that.
         return await _withdraw(tool, undo, call, args)
     if tool.undoes_by_key or call.undo_reference:
         # An undo by key can't hit another effect, and a pending undo has to be polled to its end.
@@ -262,7 +275,8 @@ async def _undo_finished(
 ) -> Undone:
     """Undo a call that was pending, and that the probe has now found."""
     if result is not None and not tool.undoes_without_result(call):
-        # Once the call is undone, no probe can find its result again. So the history has to get the result first.
+        # Once the call is undone, no probe can find its result again. So the history has to get the result first:
+        # the saga probes the call itself before its next attempt at this undo (``_find_result`` in ``undo.py``).
         raise ToolUnavailable("the call has just finished, and its saga records that first")
     undone = await undo(call, args, result)
     if not undone.effective:
@@ -324,6 +338,7 @@ async def check_environment(call: StepContext) -> None:
     A variable that this process lacks counts as no difference.
     """
     if not call.environment:
+        # The application has a name, or any of its workers could have made the call.
         return
     is_calling_process = call.queue == activity.info().task_queue
     if is_calling_process:

@@ -7,7 +7,11 @@ A step is entered in the ledger before its call is sent, so a rollback knows eve
     booking = await saga.finish(step)
     await saga.commit()                                                # or: await saga.rollback(cause)
 
-The *pivot* is the first irreversible step. Once it may have had its effect, the saga undoes nothing.
+The *pivot* is the first irreversible step. Once it may have had its effect, the saga undoes nothing. A tool with
+``outbox=True`` avoids that: its calls are *queued*, and are made only at the commit.
+
+A *savepoint* is a step to which a saga goes back with ``undo_to``, and from which it continues. In a *reset*, an
+operator sets the workflow back to an earlier event, although the later calls have had their effects (``resets.py``).
 """
 
 import asyncio
@@ -79,7 +83,8 @@ class Executor:
         # No other undo, no commit and no new call may overlap with an ``undo_to``.
         self._undoing = asyncio.Lock()
 
-        # A client that starts the workflow with the saga's state in its search attributes saves this command.
+        # Recovery finds a saga by its state in the search attributes. A client may set that state as it starts the
+        # workflow, which saves this command. ``visibility`` is off for a server that has no such attribute.
         if self.options.visibility and workflow.info().typed_search_attributes.get(SAGA_STATE) is None:
             self._ledger.enter(SagaState.OPEN)
 
@@ -125,11 +130,14 @@ class Executor:
         self._ledger.answer = answer
 
     def note_kept_part(self) -> None:
-        """Record that the saga continues a run whose earlier calls were kept. So it is never "without effects"."""
+        """Record that the saga continues a run whose earlier calls another saga has kept.
+
+        If this saga fails too, ``keep_finished`` then ends it as ``kept``, even if none of its own calls has finished.
+        """
         self._ledger.continues_kept = True
 
     def note_flaw(self, cause: Cause) -> None:
-        """Record what went wrong in a run that has reached its end. Its commit then ends as ``kept``."""
+        """Record what went wrong in a run that ends without a rollback. Its commit ends as ``kept``."""
         self._flaw = cause.model_copy(update={"kept": True})
 
     def register(
@@ -202,6 +210,7 @@ class Executor:
             ToolUnavailable: A call that is allowed to fail could not be made; the saga continues.
             SagaFailed: The saga can only be rolled back now.
         """
+        # A step that is queued and yet has an outcome was dropped before the commit, so it raises below.
         if step.queued and step.outcome is None:
             return Queued()
         if step.task is not None:
@@ -221,8 +230,10 @@ class Executor:
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
+            # A step that still waits for its locks has sent nothing, and can be stopped.
             may_be_pivot = step.irreversible and not step.locking
             must_reach_end = self._finishes_after_pivot and (may_be_pivot or self.pivoted)
+            # The workflow's own code may have cancelled only the waiter, as with a timeout. That always counts.
             is_workflow_cancelled = self.cancel_cause() is not None
             if not must_reach_end or not is_workflow_cancelled:
                 raise
@@ -245,6 +256,7 @@ class Executor:
     async def discard(self, step: Step) -> None:
         """Undo a step that no other step builds on, such as a reservation that was never used."""
         async with self._undoing:
+            # Meanwhile an ``undo_to`` may have undone the step, or a rollback may have become due.
             if not self.stopping and step.compensation is Compensation.NONE:
                 step.compensation = Compensation.PENDING
                 await uninterrupted(undo_step(self._ledger, step))
@@ -268,6 +280,7 @@ class Executor:
         begun = [step for step in self.steps[step_no:] if step.compensation is not Compensation.NONE]
         unfinished = [step for step in begun if not step.leaves_no_effect]
         if unfinished:
+            # Such a step was undone, but its call got no answer, and the request may still arrive for some minutes.
             are_only_watched = all(step.awaits_check for step in unfinished)
             why = "can't wait for a late request" if are_only_watched else "failed"
             raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} {why}"))
@@ -304,9 +317,11 @@ class Executor:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
         if self.state in LASTING:
+            # The saga was closed before, with its effects in place.
             return self.report()
 
         if conflict := await self._conflict_after_reset("commit"):
+            # ``check_open`` raises this.
             self._ledger.fail(conflict)
         self.check_open()
         await self._send_queued()
@@ -422,6 +437,7 @@ class Executor:
         # A residual keeps its locks, because its undo has yet to run.
         is_lasting = self.state in LASTING
         self._ledger.locks.release(step for step in self.steps if is_lasting or not step.is_residual)
+        # A step that never ran, such as one whose approval was refused, has no entry for its outcome yet.
         for step in self.steps:
             self.journal.record_outcome(step)
         await self._ledger.close(self.report())

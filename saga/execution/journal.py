@@ -63,7 +63,7 @@ class Journal:
         self._saga_id = saga_id
         self._principal = principal
         self._worker_has_log = HAS_LOG in workflow.extern_functions()
-        # A replay learns only at the close whether the original worker had a log.
+        # A replay learns only at the close whether the original worker had a log, so it collects the entries anyway.
         self._enabled = self._worker_has_log or workflow.unsafe.is_replaying()
         self._entries: list[Entry] = []
         self._with_outcome: set[Step] = set()
@@ -198,6 +198,7 @@ async def _retry_in_background(entries: SagaEntries, closed: ClosedSaga | None) 
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,
         )
     except WorkflowAlreadyStartedError:
+        # An earlier run with this workflow's id has started such a child, which is still retrying.
         workflow.logger.warning("a reset run is still submitting; `countermand audit verify` reports missing entries")
 
 

@@ -127,6 +127,7 @@ class Ledger:
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
         """Build the saga's record, or return None if the saga only read or committed no effect."""
+        # A ``repeated`` step only has the result of an earlier call (``once_per``), so no revocation may undo it.
         effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
         if not effects:
             return None
@@ -231,6 +232,7 @@ class CompletionHandler:
             raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
 
         wait = step.wait
+        # A call and its undo have different keys, so a late completion of the call can't end the wait for its undo.
         if wait is not None and wait.listening and wait.pending.key == completion.key:
             return step, wait
 

@@ -8,6 +8,10 @@ takes over both steps::
     the hotel's undo still fails      the saga needs attention, and operators are notified
     an operator cancels by phone      they decide ``done_by_hand``
     the refund runs                   the saga is compensated, and the workflow ends
+
+A call that got no answer may land after its undo. Such a step is *watched*: for some minutes its undo is repeated, and
+each repetition is a *check*. An undo has a *conflict* if it would overwrite what another party has changed since the
+call. A step is *left to a person* if it may be in effect, and no further undo follows by itself.
 """
 
 import asyncio
@@ -166,7 +170,7 @@ class ResidualsWorkflow:
         self._ledger = Ledger(start.saga_id, self._steps, start.options, self._steps[0].call.principal)
         self._revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
         if start.cause is not None and start.cause.kept:
-            # A recorded step does not say whether its saga has kept it.
+            # The saga keeps its finished calls, so those are no residuals. A recorded step does not have that flag.
             for step in self._steps:
                 step.stays = step.is_finished
 
@@ -241,7 +245,8 @@ class ResidualsWorkflow:
     def _unlock_conflicts(self) -> None:
         """Let other sagas change an object while its conflict waits for a person, which may take days.
 
-        Only the steps of ``restorable`` tools can allow that, since their undos compare the values again.
+        Only the steps of ``restorable`` tools (``reads_first``) can allow that. Their undos compare the values again,
+        and so would notice another saga's change.
         """
         waiting = waiting_undos(self._steps)
         unlocked: list[Step] = []
@@ -265,6 +270,7 @@ class ResidualsWorkflow:
     def _start_undo(self, step: Step) -> None:
         """Start one attempt at whatever a step needs next. When that has ended, the main loop looks at it again."""
         if step.irreversible:
+            # Such a step has no undo. It is due only while it is unknown whether its call has landed.
             attempt = probe_pivot(self._ledger, step)
         elif step.awaits_check:
             attempt = check_again(self._ledger, step, in_background=True)
@@ -335,6 +341,7 @@ class ResidualsWorkflow:
 
         is_resolved = step not in self._unresolved()
         if is_resolved:
+            # The step may still have waited for its provider to finish an undo.
             step.wait = None
             self._ledger.locks.release([step])
         self._unlock_conflicts()
@@ -366,6 +373,7 @@ class ResidualsWorkflow:
 
     async def _undo_again(self, step: Step, actor: str, *, overwrites: bool) -> str:
         """Run a step's undo for an operator who waits, and return a message that says how it ended."""
+        # Otherwise the step was undone already, and only awaits a check.
         if step.may_be_in_effect:
             await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
 
@@ -385,6 +393,7 @@ class ResidualsWorkflow:
         # The operator knows of this step, so it needs no alert.
         self._recorded_as_left.add(step)
         if not step.needs_person:
+            # Its retries or checks end here, so reports must not show them as under way.
             step.compensation = Compensation.FAILED
 
         # The earlier undos keep waiting: what stays may depend on their steps, as a credit does on its debit.
@@ -405,6 +414,7 @@ class ResidualsWorkflow:
                 for step in self._held:
                     self._ledger.journal.record_residual(step, decision=Choice.ACCEPT, by="executor", reason=by_saga)
                 self._accept()
+        # The reply waits until the main loop has put the new state into the search attributes.
         await workflow.wait_condition(lambda: self._published is self._state())
         return self.report().saga
 
@@ -421,18 +431,28 @@ class ResidualsWorkflow:
 
     @workflow.signal(name="countermand.reopen")
     def reopen(self, steps: tuple[RecordedStep, ...]) -> None:
-        """Take over steps from a later run, a reconciliation or a late attempt; they replace what was known of them."""
+        """Take over steps that another party has found to be residuals; they replace what was known of them.
+
+        The sender may be a run of the saga after a reset, a recovery, a reconciliation with the provider's own list of
+        effects, or a worker whose attempt has returned after it was given up.
+        """
+        # An operator who has accepted the saga did not know of these steps.
         self._accepted = False
         for recorded in steps:
             self._take_over(Step.of(recorded, served_tools()))
         self._steps.sort(key=lambda step: step.no)
 
     def _take_over(self, step: Step) -> None:
-        """Add a step, in place of an older version of it, unless this workflow is further with that version."""
+        """Add a step, in place of an older version of it, unless this workflow is further with that version.
+
+        The sender may have read the step from the saga's history, and know nothing of the undos and checks here. Only
+        if the known version is resolved does the new one always count, as when a late effect was found afterwards.
+        """
         known = self._known_version_of(step)
         if known is not None:
             says_nothing_of_undo = step.compensation is Compensation.NONE
-            # A watch that started again would lose the key under which a check has had its effect.
+            # Say check 2 has refunded a late charge, with a key of its own. The later checks reuse that key, so that
+            # they can't refund twice. The sender's version would begin again at check 1, with another key.
             would_restart_watch = step.awaits_check and known.check is not None
             if known in self._unresolved() and (says_nothing_of_undo or would_restart_watch):
                 return

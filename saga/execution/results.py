@@ -62,7 +62,15 @@ def recordable_snapshot(snapshot: Snapshot) -> Snapshot:
 
 
 def failure_of(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> CallFailure:
-    """Convert the error of a call that has ended into a ``CallFailure``. Its outcome ``unknown`` makes the undo run."""
+    """Convert the error of a call that has ended into a ``CallFailure``. Its outcome ``unknown`` makes the undo run.
+
+    Its kind says what follows that undo::
+
+        PresumedRefusal      refused    an error that the tool has not declared as a refusal; the saga continues
+        PartlyDone           refused    the call had a known part of its effect; the saga continues without that part
+        AtLeastPartlyDone    unknown    the rest of the call may have had its effect too, or may still have it
+        Unrecordable         limit      the call was complete, but the caller can't get its result
+    """
     message = masked_refusal(well_formed(str(error)))
     if isinstance(error, PresumedRefusal):
         # The call probably had no effect. An undo by key is harmless if that is true, so it runs as a precaution.

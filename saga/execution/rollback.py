@@ -9,7 +9,9 @@ caller waits only for the undos that can run now. Say the undo of step 2 meets a
 
 The saga is then ``compensating``, and ``hold_residuals`` hands both steps to a workflow that retries them.
 
-A saga whose *pivot*, its first irreversible step, may have had its effect is not undone at all.
+A saga whose *pivot*, its first irreversible step, may have had its effect is not undone at all. If it is unknown
+whether that call has landed, the saga *watches* it: ``probe_pivot`` asks its probe until the request can no longer
+arrive. A *check* repeats the undo of any other call that got no answer, for the same reason (``step.py``).
 """
 
 from contextlib import suppress
@@ -30,7 +32,10 @@ from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.types import Effect, Outcome
 
 _FORBID_COMMIT = {CauseKind.BUG, CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
-"""A saga that has stopped for one of these causes never counts as committed, even if all its steps are done."""
+"""A saga that has stopped for one of these causes never counts as committed, even if all its steps are done.
+
+With these causes its own code or its policy has objected. A cancel or a termination has only interrupted it.
+"""
 
 
 async def roll_back(ledger: Ledger) -> None:
@@ -50,6 +55,7 @@ async def keep_finished(ledger: Ledger) -> None:
     # A reservation against a daily limit is only bookkeeping, and not worth keeping by itself.
     has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)
     if ledger.failure is None or not has_effects:
+        # There is nothing to keep, so this is an ordinary rollback.
         await _undo_unless_pivoted(ledger, orphans)
         return
 
@@ -111,12 +117,17 @@ async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:
         if pivot.watched_since:
             # Nothing is undone either way. But the watch continues, so no person has to find out whether it landed.
             pivot.compensation = Compensation.PENDING
+    # An orphan is an effect that this run has not chosen, so a person has to look at it.
     is_committed = not orphans and _is_complete(ledger)
     ledger.enter(SagaState.COMMITTED if is_committed else SagaState.NEEDS_ATTENTION)
 
 
 def _awaits_probe(step: Step, ledger: Ledger) -> bool:
-    """Whether a later probe can still tell a call's outcome. Never true of a pending call."""
+    """Whether a later probe can still tell a call's outcome.
+
+    This is never true of a call that its provider has accepted as pending. That call may finish at any time, so "not
+    landed" would prove nothing.
+    """
     was_pending = step.call.reference is not None
     if step.outcome is not Outcome.UNKNOWN or was_pending:
         return False
@@ -134,6 +145,7 @@ def _is_complete(ledger: Ledger) -> bool:
     if ledger.planned_irreversible is None:
         return False
     done = [step for step in ledger.steps if step.outcome is Outcome.DONE]
+    # Unlike ``Step.irreversible``, this includes a call that ``once_per`` did not repeat, since the plan counts it.
     irreversible_done = [step for step in done if step.tool.effect is Effect.IRREVERSIBLE]
     if len(irreversible_done) < ledger.planned_irreversible:
         return False
@@ -156,6 +168,7 @@ async def undo_all_steps(ledger: Ledger) -> None:
     await undo_steps_after(ledger, 0)
     # Past the pivot, only a revocation gets here.
     state = rollback_state(ledger.steps, revoked=ledger.pivoted)
+    # A saga that is still compensating must not enter that state again, which would publish it a second time.
     if state is not ledger.state:
         ledger.enter(state)
 
@@ -186,6 +199,7 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
     """
     later = ledger.steps[step_no:]
     await _stop(later)
+    # Their calls leave the outbox, so that no later commit makes them.
     for step in later:
         step.queued = False
 
@@ -220,6 +234,7 @@ async def _stop(steps: list[Step]) -> None:
     running = {step: step.task for step in steps if step.task is not None and not step.task.done()}
     for step, task in running.items():
         step.stopped = True
+        # A step that waits for its locks is not in flight yet.
         if not step.irreversible or step.locking:
             task.cancel()
     for task in running.values():
@@ -233,6 +248,8 @@ async def _stop(steps: list[Step]) -> None:
 
 async def hold_residuals(ledger: Ledger) -> None:
     """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
+    # A ``repeated`` step only has the result of an earlier call (``once_per``). In its recorded form it would look
+    # like that call itself, and be undone.
     steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
     keeps_calls = ledger.failure is not None and ledger.failure.kept
     residuals = ResidualsInput(

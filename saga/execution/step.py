@@ -11,6 +11,9 @@ from those two: can the call still be in effect? That is hard only if an attempt
     5 min   the last check                the *window* is over, and the step leaves no effect
 
 Watches and checks serve tools whose provider accepts a call after its undo. A *fenced* tool's provider rejects it.
+
+A call or an undo is *pending* if its provider has accepted it and finishes it later, as a bank does with a transfer.
+The step then has a ``wait``. ``Compensation.PENDING`` means more: any undo that is due, and has not ended yet.
 """
 
 import asyncio
@@ -124,7 +127,7 @@ class Step:
     retries: BackgroundRetries | None = None
     """The schedule of the undo's retries in the background, while they last."""
     evidence: Evidence = "returned"
-    """What the latest undo has shown."""
+    """What the latest undo has shown. With ``doubtful``, the provider may only not have shown the effect yet."""
     check: Check | None = None
     """The latest check that has begun since the undo."""
     watched_since: datetime | None = None
@@ -150,6 +153,7 @@ class Step:
         Raises:
             ToolMissing: The step's tool is not in ``tools``.
         """
+        # A step is rebuilt only to be undone, so the wait for a pending call is not continued. That for its undo is.
         undo_wait = None
         if recorded.pending and recorded.pending.undo:
             undo_wait = Wait(recorded.pending)
@@ -181,6 +185,7 @@ class Step:
             tool=self.tool.name,
             call=self.call,
             args=self.args,
+            # A call that has no outcome yet may have its effect at any time.
             outcome=self.outcome or Outcome.UNKNOWN,
             result=self.result,
             snapshot=self.snapshot,
@@ -264,7 +269,8 @@ class Step:
             # The call had only one attempt, and its outcome has been found out since.
             return False
         if self.check is not None and not self.tool.guarantees.single_write:
-            # A client that gets no answer may send its request again, so a late request need not be the only one.
+            # A check may have undone one late request, and another may follow: an HTTP client that gets no answer may
+            # send its request again. A tool with ``single_write`` declares that its client does not.
             return True
         # The call had one attempt. If an undo has found its effect, no other can arrive.
         return not self.was_undone
@@ -296,6 +302,7 @@ class Step:
             is_being_probed = self.compensation is Compensation.PENDING
             return is_being_probed and self.watched_since is not None and self.retries is None
         has_checks_left = self.awaits_check or self.is_being_checked
+        # With a ``wait``, the provider is still working on an undo, so an effect may remain.
         return self.may_land_late and self.wait is None and has_checks_left
 
     @property
@@ -358,7 +365,7 @@ class Step:
 
     @property
     def is_waiting(self) -> bool:
-        """True if the call was neither launched, queued nor refused."""
+        """True if the call was neither launched, queued nor refused, as while it waits for an approval."""
         return self.task is None and self.outcome is None and not self.queued
 
     @property
@@ -417,6 +424,7 @@ class Step:
 
         earlier = self.wait.pending if self.wait else None
         awaited = pending.of_step(self.tool.name, call, workflow.now(), earlier)
+        # ``of_step`` keeps the earlier deadline for the same request, so another deadline means another request.
         if self.wait is None or self.wait.pending.deadline != awaited.deadline:
             self.wait = Wait(awaited)
         else:
@@ -466,6 +474,7 @@ class Step:
         if self.is_watched:
             return self._watching()
         is_being_undone = self.compensation is Compensation.PENDING
+        # A conflict is out of date once an operator has had the undo run again, or has removed the effect by hand.
         if self.conflict is not None and not is_being_undone and not self.leaves_no_effect:
             return self._in_conflict()
         return self._not_undone(waits_for)

@@ -121,9 +121,11 @@ class StepLocks:
                 answer = await self._wait(shard, request, step_no=call.step_no, within=left)
                 _check_granted(answer, call, within)
                 self._tables.setdefault(shard, answer.table)
+                # The next shard gets only the time that this one has left over.
                 left = answer.left or timedelta()
         except (ToolBusy, asyncio.CancelledError):
-            # This names the requests, and not the steps, so that a recovery keeps the locks that its saga took.
+            # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
+            # and fails. A release by step would also free the locks that the saga itself took, before their undo.
             for shard, request_id in request_ids.items():
                 self._open.pop(request_id, None)
                 self._send_release(shard, [request_id])
@@ -134,7 +136,8 @@ class StepLocks:
     def release(self, steps: Iterable[Step]) -> None:
         """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
 
-        A signal takes effect only with the workflow task that sends it, so no lock is released for a lost commit.
+        The release is a signal, which Temporal sends only once it has stored the workflow task. So if the task that
+        commits the saga is lost with its worker, the locks are not released either.
         """
         locking = [step for step in steps if step.call.locks and step not in self._released]
         self._released.update(locking)
@@ -184,6 +187,7 @@ class StepLocks:
         try:
             waited = timedelta()
             while not is_over():
+                # Each request adds events to the history, so the pauses of a long wait grow.
                 pause = max(_ASK_AGAIN * asked.answer.place, waited / 4)
                 waited += pause
                 await wait_until(is_over, within=pause, summary="checks the holder")
@@ -195,6 +199,7 @@ class StepLocks:
 
     async def _ask(self, asked: _OpenRequest) -> None:
         """Send a request to its table, for the first time or again, and note the answer."""
+        # A workflow that has asked for no other lock can't be in a deadlock, so the activity need not look for one.
         is_only = self._requests_made == 1
         self._receive(await _send_request(asked.shard, asked.request, asked.step_no, is_only=is_only))
 
@@ -317,6 +322,7 @@ def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None
     undo that step alone.
     """
     for step in steps:
+        # A step that has only reused a result has no claim, and one that was refused or undone has freed the action.
         if step.action != name or not step.claims or step.leaves_no_effect:
             continue
         is_done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE

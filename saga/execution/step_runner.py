@@ -10,6 +10,10 @@ these stages, any of which may refuse the step::
     poll      only if the provider says that the call is pending
 
 An unknown step fails the saga, unless its tool is allowed to fail and the step can be undone at once.
+
+A step is *stopped* by a rollback or an ``undo_to``, which then also undoes it. It is *withdrawn* if its client has
+cancelled this call alone. A tool is *repeatable* if a retry is safe: it is idempotent, or only reads. A *pending* call
+was accepted by its provider, which finishes it later. ``step.py`` explains stray attempts, watches and checks.
 """
 
 import asyncio
@@ -139,7 +143,8 @@ class StepRunner:
             return False
 
         try:
-            # If a run before a reset has made this call, a read could take the call's own value for the old one.
+            # The undo of a tool that ``reads_first`` writes the old value back, so that value is read now. But with a
+            # stray attempt, a run before a reset has made this call, and the read could get the call's own value.
             if step.tool.reads_first and not step.stray_attempt:
                 await _take_snapshot(step)
             await self._in_flight.acquire(step)
@@ -166,6 +171,7 @@ class StepRunner:
             cause = step.fail(Outcome.UNKNOWN, CauseKind.BUG, f"{type(error).__name__}: {error}")
             self._ledger.fail(cause)
         finally:
+            # The call has ended, so there is nothing left for another process to adopt.
             step.orphaned = False
             self._in_flight.release(step)
 
@@ -203,11 +209,13 @@ class StepRunner:
                 if step.stopped or not step.tool.repeatable:
                     raise
                 if step.orphaned:
+                    # The saga has replaced the call's process, and the new process may yet send the call again.
                     await wait_until(lambda: not step.orphaned or step.stopped, within=step.lease)
                 # ``Step.adopt`` gives the call the id of the new process's request.
                 was_adopted = step.call.request != request
                 if step.stopped or not was_adopted:
                     raise
+                # The lost process may have sent its request.
                 step.stray_attempt = True
 
     async def _call_until_not_busy(self, step: Step) -> StepOutput:
@@ -245,6 +253,7 @@ class StepRunner:
             if needs_result and step.result is not None and not step.stopped:
                 await undo_step(self._ledger, step)
         finally:
+            # From here on the step stands for the rest of the call, which has no result and has had no undo.
             step.result = None
             step.stray_attempt = True
             step.compensation = Compensation.NONE
@@ -265,7 +274,8 @@ class StepRunner:
             if not step.stopped:
                 await check_inline(self._ledger, step)
 
-        # If a rollback or an ``undo_to`` has stopped the step meanwhile, that runs its checks.
+        # A step still awaits a check if its late request could take longer than a caller should wait. If a rollback or
+        # an ``undo_to`` has stopped the step meanwhile, that runs its checks.
         is_left_unchecked = step.awaits_check and not step.stopped
         is_not_undone = step.outcome is Outcome.UNKNOWN and step.may_be_in_effect
         if is_left_unchecked or is_not_undone:
@@ -304,6 +314,7 @@ def record_answer(step: Step, output: StepOutput) -> None:
     step.result = output.result
     step.snapshot = output.snapshot or step.snapshot
     # Temporal retries only an attempt without a definite answer, and that attempt's request may still arrive.
+    # This overrides ``Step.fail``: an attempt that has answered is no stray, even if its outcome is unknown.
     step.stray_attempt = output.attempt > 1
 
 
@@ -312,6 +323,7 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
     reason = error.cause
     if isinstance(reason, ApplicationError) and reason.type == REFUSED:
         step.fail(Outcome.REFUSED, CauseKind.REFUSED, reason.message)
+        # The tool's code has not reached the provider, so this try does not use up an approval.
         step.not_called = NOT_CALLED in reason.details
         return
     was_not_taken = isinstance(reason, ActivityTimeout) and reason.type is TimeoutType.SCHEDULE_TO_START
@@ -331,6 +343,7 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
         # However a read has failed, it has had no effect.
         step.outcome = Outcome.REFUSED
     elif not step.stopped:
+        # A stopped step needs no probe here: its undo follows, or the rollback probes it if it is irreversible.
         await ask_probe(step)
         # The caller can't continue without a result, so a call that has landed without one has to be undone.
         if step.outcome is Outcome.DONE and step.result is None:
@@ -350,6 +363,7 @@ async def ask_probe(step: Step) -> None:
     if step.tool.probe is None:
         return
     began = workflow.now()
+    # No undo could remove an irreversible effect that shows up a moment later, so only such a call is probed again.
     probing_time = min(step.tool.lag_window, SHORT_WAIT) if step.irreversible else timedelta()
     probed = await _probe_for(step, probing_time)
     if probed.answer is ProbeAnswer.LANDED:
@@ -357,12 +371,15 @@ async def ask_probe(step: Step) -> None:
         step.failure = None
         return
 
-    # A call has a reference once its provider has accepted it as pending.
+    # A call has a reference once its provider has accepted it as pending. A probe has a ``failure`` if the provider
+    # says that the call has failed for good.
     may_finish_later = step.call.reference is not None and not probed.failure
     if may_finish_later:
         return
     may_still_land = probing_time < step.window and not probed.failure
     if step.irreversible and may_still_land:
+        # A probe that works, and yet can't tell, will know no more later. Such a step gets no watch: a person decides.
+        # ``too_early`` means that the probe has found nothing while its worker knows of an attempt that may land.
         can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.probe_unavailable
         step.watched_since = began if can_tell_later else None
     elif probed.answer is ProbeAnswer.NOT_LANDED and step.irreversible:
@@ -386,6 +403,7 @@ async def await_outcome(step: Step) -> None:
     """Wait until a pending call is done, has failed, is overdue or is cancelled, and record that."""
     # A read needs no probe: it is polled by being made again.
     polls = step.tool.probe is not None or step.tool.effect is Effect.READ
+    # If the answer "pending" was lost and only the probe has given it, the step has been marked as unknown.
     step.outcome = None
     step.failure = None
     while step.outcome is None and step.wait is not None:
@@ -394,6 +412,7 @@ async def await_outcome(step: Step) -> None:
         with suppress(asyncio.CancelledError):
             if not _is_cancelled(step):
                 await wait.until_due(polls=polls)
+                # With a ``delivery``, a webhook or an operator has reported the outcome already.
                 if polls and wait.delivery is None:
                     await _poll(step)
 
@@ -404,6 +423,7 @@ async def await_outcome(step: Step) -> None:
 
     step.wait = None
     if step.tool.effect is Effect.READ and step.result is None:
+        # A read that was cancelled or is overdue has had no effect, so its outcome is not unknown.
         step.outcome = Outcome.REFUSED
 
 
@@ -435,6 +455,7 @@ async def _poll(step: Step) -> None:
         # ``call_probe`` has stored the result that the probe found.
         step.outcome = Outcome.DONE
     elif probed.answer is ProbeAnswer.LANDED:
+        # The caller can't continue without a result, so the call has to be undone.
         step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, _NO_RESULT)
 
 

@@ -1,8 +1,8 @@
-"""When a pending call is checked next, and when an unavailable undo is tried again.
+"""When a pending call is polled next, and when an unavailable undo is tried again.
 
-Both can take days, and each check or retry adds events to a history whose size Temporal limits. So the pauses grow. A
-bank transfer that is pending for three days is checked after 1 s, 2 s, 4 s and so on, and at last every 72 minutes.
-Between two checks, the workflow has only a timer.
+Both can take days, and each poll or retry adds events to a history whose size Temporal limits. So the pauses grow. A
+bank transfer that is pending for three days is polled after 1 s, 2 s, 4 s and so on, and at last every 72 minutes.
+Between two polls, the workflow has only a timer.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from countermand.saga.model.pending import Delivery
 from countermand.saga.model.reports import PendingStep
 
 _CHECKS = 60
-"""Pauses grow to at most 1/60 of the wait. A check adds 11 events, so no wait adds 1,000 to the history."""
+"""Pauses grow to at most 1/60 of the wait. A poll adds 11 events, so no wait adds 1,000 to the history."""
 
 _WAIT_EVENTS = 5_000
 _WAIT_BYTES = 5_000_000
@@ -39,9 +39,9 @@ class Wait:
 
     Attributes:
         pending: What is awaited, and until when.
-        listening: A completion is accepted now. False during a check, whose answer the completion could contradict.
-        hinted: The next check is due now.
-        overdue: The latest check began after the deadline.
+        listening: A completion is accepted now. False during a poll, whose answer the completion could contradict.
+        hinted: The next poll is due now.
+        overdue: The latest poll began after the deadline.
         delivery: The completion that has ended the wait, if any.
     """
 
@@ -54,10 +54,10 @@ class Wait:
     _longest_pause: timedelta = timedelta()
 
     async def until_due(self, *, polls: bool = True, interrupted: Callable[[], bool] = lambda: False) -> None:
-        """Wait for the next check, the deadline, a hint or a completion.
+        """Wait for the next poll, the deadline, a hint or a completion.
 
         Args:
-            polls: Whether the provider can be asked. If not, there are no checks before the deadline.
+            polls: Whether the provider can be asked. If not, there are no polls before the deadline.
             interrupted: Ends the wait early.
         """
         left = self.pending.deadline - workflow.now()
@@ -76,7 +76,7 @@ class Wait:
         self.overdue = workflow.now() >= self.pending.deadline
 
     def _next_pause(self, left: timedelta) -> timedelta:
-        """Double the pause between checks, up to its limit, and stretch it further if the history is long."""
+        """Double the pause between polls, up to its limit, and stretch it further if the history is long."""
         self._longest_pause = max(self._longest_pause, left / _CHECKS)
         doubled = min(2 * self._pause, self._longest_pause)
         self._pause = max(self.pending.poll_after, doubled)

@@ -8,6 +8,10 @@ An undo changes its step's ``compensation``::
 
 An undo stays ``PENDING`` while it can be retried, while its provider has not finished, or while it waits for the undo
 of a later step. A check for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
+
+A *check* repeats an undo, because a call that got no answer may land after it; the step is *watched* until its last
+check (``step.py``). While the provider has not finished an undo, the step has a ``wait``, and each *poll* repeats the
+undo. The option ``heal_for`` says for how long an unavailable undo is retried in the background; with 0 it is not.
 """
 
 import asyncio
@@ -33,7 +37,10 @@ from countermand.saga.model.types import Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
 _POLL_ATTEMPT = 2
-"""The attempt number of each poll of a pending undo. A poll repeats the undo, so it never counts as the first."""
+"""The attempt number of each poll of a pending undo. A poll repeats the undo, so it never counts as the first.
+
+The worker judges a first attempt differently: no earlier attempt can explain why that finds nothing to undo.
+"""
 
 
 async def undo_step(
@@ -68,12 +75,14 @@ async def undo_step(
 
     heal_for = ledger.options.heal_for
     try:
+        # A caller is not kept waiting for another saga's lock. That wait is left to the attempts in the background.
         await _lock_again(ledger, step, within=heal_for if in_background else timedelta())
         await _find_result(step)
         undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite)
     except ToolBusy as busy:
         _record_busy(step, busy, in_background=in_background, may_retry=bool(heal_for))
     except ActivityError as error:
+        # After a poll that has failed, the next poll follows even if nothing else is retried.
         _record_failure(step, error, may_retry=bool(heal_for or step.wait))
     else:
         _record_answer(step, undone)
@@ -90,6 +99,7 @@ def _is_spent(step: Step, ledger: Ledger) -> bool:
         return False
     for other in ledger.steps:
         is_later_purchase = other.no > step.no and other.tool.price is not None
+        # The saga is being rolled back, or an ``undo_to`` has tried to undo that purchase.
         should_be_gone = ledger.failure is not None or other.compensation is not Compensation.NONE
         if is_later_purchase and should_be_gone and other.may_be_in_effect:
             return True
@@ -99,9 +109,10 @@ def _is_spent(step: Step, ledger: Ledger) -> bool:
 async def _next_attempt(ledger: Ledger, step: Step, *, in_background: bool) -> int | None:
     """Wait until the undo is due. Returns the number of its single attempt, or None if Temporal is to retry it."""
     if (wait := step.wait) is not None:
-        # Otherwise ``await_undo`` has waited already, or an operator has asked for an attempt now.
+        # In the foreground, ``await_undo`` has waited already, or an operator has asked for an attempt now.
         if in_background:
             await wait.until_due()
+        # During the poll, no webhook may report an end that the poll's answer could contradict.
         wait.listening = False
         return _POLL_ATTEMPT
     if not in_background:
@@ -132,6 +143,7 @@ async def _find_result(step: Step) -> None:
     if not was_left_pending or is_undo_polled_or_checked:
         return
     if step.tool.probe is None or step.tool.undoes_without_result(step.call):
+        # Nothing could find the result, or the undo does not need it.
         return
 
     await call_probe(step)
@@ -172,7 +184,8 @@ def _record_completion(step: Step, completion: Completion) -> None:
 def _record_busy(step: Step, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
     """Record that an undo did not get its locks. It stays pending if a later attempt will follow."""
     if in_background:
-        # That wait may have used up all the time. But an undo that gives way in a deadlock does so early.
+        # An attempt in the background waits for its locks for all of ``heal_for``, so usually no time is left. But
+        # one that has to give way in a deadlock ends early, and is retried.
         may_retry = step.retries is not None and not step.retries.is_over
     step.compensation = Compensation.PENDING if may_retry else Compensation.FAILED
     step.undo_error = str(busy)
@@ -187,8 +200,10 @@ def _record_failure(step: Step, error: ActivityError, *, may_retry: bool) -> Non
     tool_error = reason if isinstance(reason, ApplicationError) else None
 
     if step.retries is not None:
+        # The retries in the background have begun, so their own deadline decides.
         may_retry = not step.retries.is_over
         step.retries.retry_after = tool_error.next_retry_delay if tool_error else None
+    # For a step in doubt, no retry could find out which effect to undo.
     is_final = step.in_doubt or (tool_error is not None and tool_error.non_retryable)
     step.compensation = Compensation.PENDING if may_retry and not is_final else Compensation.FAILED
 
@@ -216,6 +231,7 @@ def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
     if step.compensation is not Compensation.PENDING:
         step.retries = None
     if step.awaits_check and step.check is None:
+        # The watch is counted from the undo itself, and its checks do not prolong it.
         step.watched_since = workflow.now()
 
     if _found_nothing_new(step):
@@ -292,6 +308,7 @@ def _record_probe(ledger: Ledger, step: Step, probed: ProbeOutput) -> None:
         step.compensation = Compensation.FAILED
     else:
         has_time_left = step.retries is not None and not step.retries.is_over
+        # ``too_early``: the probe has found nothing, but its worker knows of an attempt that may still land.
         can_tell_later = step.probe_unavailable or probed.too_early
         if not has_time_left or not can_tell_later:
             step.compensation = Compensation.FAILED
@@ -319,6 +336,7 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     waiting: dict[Step, Step] = {}
     for step in ordered:
         last = last_of_execution[step.call.execution]
+        # An undo that has failed can block others, but itself waits only for a person.
         if step is not last and step.compensation is Compensation.PENDING:
             waiting[step] = last
 
@@ -355,6 +373,7 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
     Say step 1 has set a title from "a" to "b", and step 2, which has no answer, may still set it to "c". If step 1
     were undone now, a check that finds "c" would restore "b", and the saga would pass for compensated.
     """
+    # Only a tool with ``read=`` has an object, and so a snapshot. A check repeats an undo that has had its turn.
     if step.snapshot is None or step.check is not None:
         return None
     # Only an update reads its object first. A creation has no lock that names its object, so any update may concern it.
