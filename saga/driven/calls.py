@@ -6,6 +6,9 @@ request has a new id, and the call keeps its *identity*::
     request 1, identity A    answered: "it waits for an approval"
     request 2, identity A    becomes step 1, and is answered with its result
     request 3, identity A    gets that result again, and nothing is called
+
+A *script* is one call that makes several others (``scripts.py``). A step is *pending* while its provider has accepted
+the call and not finished it, and *queued* while it waits in the outbox for the commit.
 """
 
 import asyncio
@@ -99,6 +102,7 @@ class CallState:
         step = self.step
         if step is None:
             return False
+        # A step without a ``queue`` is not bound to its sender. Nor is one in the outbox, but that has not started.
         runs_on_worker = step.call.queue is None and step.outcome is None and not step.tool.outbox
         return step.orphaned or runs_on_worker
 
@@ -179,6 +183,7 @@ class Calls:
         """Stop the step of a request and undo it, unless it is irreversible. The saga stays open."""
         self.cancelled.add(request_id)
         step = self.steps.get(request_id)
+        # A step that still waits for its launch needs no cancel: the guard finds its request in ``cancelled``.
         if step is None or step.task is None or step.irreversible:
             return
         # A later client may have taken the step over, or is about to.

@@ -77,7 +77,8 @@ class DrivenTransaction:
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
         self._client = client
         self._task_queue = task_queue
-        # A client has a number only if its saga has started it, so that saga is running already.
+        # A client has a number only if its saga has started it, as the saga of a served turn starts each run of its
+        # graph. That saga is running already.
         self._started = bool(start.client)
         self._admit = admit
         self._is_congested = is_congested

@@ -34,9 +34,12 @@ _OF_MODELS = {"args", "result", "description"}
 """The fields of a ``Tool`` that are pydantic models, or are only for a language model to read."""
 
 _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
-"""A described tool has neither models nor functions, and ``money`` needs a field of the result's model."""
+"""The options that a description can't have, by their group.
 
-# Functions are the fields that a tool's repr leaves out.
+``owns`` and ``list_effects`` hold functions. ``money`` needs a field of the result's model, which a description lacks.
+"""
+
+# The fields of a ``Tool`` that are plain data. Its functions are the fields that have ``repr=False``.
 _DATA = [field for field in fields(Tool) if field.repr and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
@@ -85,6 +88,7 @@ class DescribedTool(Frozen):
         for name, value in self.options.items():
             options[name] = _ADAPTERS[name].validate_python(value)
         result = _with_schema(self.result) if self.result else AnyObject
+        # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
         return Tool(description="", args=AnyObject, result=result, dynamic=True, **options)
 
 

@@ -51,7 +51,8 @@ class BudgetKeeper:
             SagaFailed: The approval was not given, or the saga was stopped meanwhile.
         """
         if self.guard.saga.pivoted or self.guard.saga.state is not SagaState.OPEN:
-            # A saga that can't be undone is completed, and the user receives the report.
+            # No budget applies now. A saga past its pivot has to reach its end, and after a saga has ended, the model
+            # still has to report that to the user.
             return
         if self.budgets.session.is_used_up(self.in_session):
             await self._ask(agent, "session", self.budgets.session, self.in_session)
@@ -65,6 +66,7 @@ class BudgetKeeper:
             self.in_day = await self._count_in_day(Used())
         if self.budgets.day.is_used_up(self.in_day):
             await self._ask(agent, "day", self.budgets.day, self.in_day)
+            # The approved step has set the tenant's shared count back too.
             self.in_day = Used()
 
     def count_in_session(self, model: str, usage: Usage) -> Used:

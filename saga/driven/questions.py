@@ -10,6 +10,8 @@ answers the graph's interrupt, and the client sends that answer along with the c
     call pay(amount=900), approved for run-7:a1       becomes a step
 
 A grant covers only what the person has seen. Had the price changed meanwhile, the second call would ask again.
+
+With the policy's ``four_eyes``, the approver must be another person than the user for whom the saga acts.
 """
 
 import asyncio
@@ -64,7 +66,8 @@ class Questions:
                 self.ask(state, call, rule)
             raise Deferred("it waits for an approval")
 
-        # A served run may stop for a sibling's approval, and then send this call again, so it keeps the decision.
+        # The decision is used up now, so a later try of the call asks again. But a served run, whose client has a
+        # number, may stop for a sibling's approval and then send this call again. So its call keeps the decision.
         is_served = request.client != 0
         if not is_served:
             state.question = None
@@ -92,6 +95,7 @@ class Questions:
             approval_id=approval_id,
             cost=call.price,
             current=call.current,
+            # The approver is shown which of the arguments come from untrusted text.
             origins=self._guard.seen.untrusted_values(call.tool, call.args),
             expires_in=self._policy.approval_within,
             requester=self._principal.user if self._policy.four_eyes else None,
@@ -110,7 +114,10 @@ class Questions:
 
     def _rule_for(self, request: CallRequest, state: CallState, call: Call, clients_rule: str | None) -> str | None:
         """The rule by which a call needs an approval; None if it needs none."""
+        # This comes first even if the client has a rule: it raises for a call that no approval could allow.
         policys_rule = self._guard.judge(call)
+        # A ``repeated`` call is never made. Its ``once_per`` action was done before, and it only gets that result. So
+        # there is nothing to approve, and ``judge`` returns no rule for it either.
         if clients_rule and not call.repeated:
             return clients_rule
         if policys_rule:
@@ -162,8 +169,10 @@ def refusal_after_answer(request: CallRequest, state: CallState) -> str:
     step = state.step
     if step is None or step.failure is None:
         return ""
+    # A call that its own client has stopped, as when the run was interrupted, has not had its try.
     if step.outcome is not Outcome.REFUSED or step.withdrawn:
         return ""
+    # Nor has a call that was refused before it reached its provider, as for a busy lock.
     was_tried = step.activity is not None and not step.not_called
     was_rejected = request.approved is False
     return step.failure.message if was_tried or was_rejected else ""

@@ -55,6 +55,7 @@ class Scripts:
         runner = self._runner_for(request)
         call = await self._prepare(request)
         plan = state.plan
+        # A stored plan is of no use if the call has come back with another script, as after an edit by its approver.
         if plan is None or plan.script != call.args["script"]:
             plan = await runner.plan(call)
             if request.approved:
@@ -77,6 +78,8 @@ class Scripts:
             step.call = step.call.model_copy(update={"request": request.id, "context": request.details.context})
 
         tools = {tool.name: tool for tool in map(DescribedTool.as_tool, request.details.script_tools)}
+        # For a tool that declares ``sensitive=``, even as (), the guard has to know where each value came from. It
+        # has not seen these tools before, and records the origins of results only if some tool needs them.
         if any(tool.trust.sensitive is not None for tool in tools.values()):
             self._guard.follows_values = True
         return ScriptRunner(self._guard, self._dry_run, tools, detach)

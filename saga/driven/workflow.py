@@ -8,6 +8,10 @@ That code, the *client*, sends each call as an update, and at last says how the 
 
 A client that dies sends no end, so the saga has a lease (``lease.py``). This module has the requests and the saga's
 end. ``calls.py`` has the state of each call, ``questions.py`` its approval, and ``scripts.py`` runs plan scripts.
+
+A step is *pending* while its provider has accepted the call and not finished it, which may take days. The subclass
+``GraphTurn`` starts its clients itself, and replaces one that is lost. The steps that were running in the lost client
+are *orphans* until the next client sends their calls again.
 """
 
 import asyncio
@@ -56,6 +60,7 @@ from countermand.saga.transaction import commit_or_roll_back
 HAS_ENDED = "the transaction has ended"
 
 
+# Not sandboxed, for speed: in Temporal's sandbox, Python runs at a third of its pace.
 @workflow.defn(name="ApplicationSaga", sandboxed=False)
 class ApplicationSaga:
     """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone.
@@ -86,8 +91,9 @@ class ApplicationSaga:
         self._calls = Calls()
         self._questions = Questions(self._saga, self._guard, start, self._is_over)
         self._scripts = Scripts(self._saga, self._guard, self._dry_run, prepare=self._prepare, admit=self._register)
-        # The number of the client whose requests count, and what clients have stored for their successors.
+        # The number of the client whose requests count. It stays 0 unless the saga starts its clients itself.
         self._client = 0
+        # What clients have stored for their successors, and the number of the latest notes of each writer.
         self._notes: JsonObject = {}
         self._last_notes: dict[str, int] = {}
         # How the client wants the saga to end, or else why the client counts as gone.
@@ -107,6 +113,7 @@ class ApplicationSaga:
         with suppress(SagaRolledBack):
             async with commit_or_roll_back(self._guard):
                 await self._wait_for_end()
+                # If a step or a cancel has failed the saga, that is its cause, whatever the client has asked for.
                 self._saga.check_open()
                 self._end_as_requested()
         self._is_closed = True
@@ -132,7 +139,8 @@ class ApplicationSaga:
         wish = Wish.model_validate(self._notes.get(DECISION, {}))
         if wish.is_rollback:
             return False
-        # A policy with ``all_or_none`` is a request too, which was made in advance.
+        # A policy with ``all_or_none`` is a request too, which was made in advance: if only some tools of such a group
+        # have had their effect, the saga is rolled back.
         return self._guard.is_complete()
 
     @workflow.update(name="countermand.call")
@@ -209,6 +217,7 @@ class ApplicationSaga:
         """
         was_paused = self._lease.is_paused
         self._lease.resume()
+        # A request that waits for a pending step is still being served, perhaps for days.
         await workflow.wait_condition(lambda: not self._lease.is_serving or bool(self._saga.pending))
         if self._is_over():
             await asyncio.shield(self._ended)
@@ -370,7 +379,10 @@ class ApplicationSaga:
         if earlier is None:
             return reply
         # That reply was for the earlier request, and counts for this request only if the call has failed for good.
-        # A call that was held up was stopped at once, so the step before it may still be pending.
+        # Otherwise this request is served itself, and gets the recorded result, or the saga's end, or a new step.
+        #
+        # A call that ``_stop_if_held_up`` has stopped has not failed for good, unless the step before it has. It was
+        # stopped at once, so that step may still be pending, without an outcome.
         was_only_held_up = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
         if was_only_held_up or reply.result is not None or self._is_over():
             return await self._reply_unless_pending(request, state)
@@ -401,6 +413,7 @@ class ApplicationSaga:
         """Poll the pending step that a request waits for. The call was sent again, so its user may have acted."""
         step = sent.behind or self._calls.steps.get(sent.request_id)
         if step is not None and step.wait:
+            # This makes the next poll due at once.
             step.wait.hinted = True
 
     def _awaited_by(self, sent: Unanswered) -> PendingStep | None:
@@ -440,7 +453,7 @@ class ApplicationSaga:
         # The call's result means nothing until it is known whether the saga commits.
         ended = await asyncio.shield(self._ended)
         if ended.report.state is not SagaState.COMMITTED:
-            # The call may have succeeded, but it was undone with the others.
+            # The call may have succeeded, but its run ends here. In a rollback, it was undone with the others.
             return Reply(error=problem or HAS_ENDED, ended=ended)
         return Reply(result=result, error=problem, ended=ended)
 
@@ -449,7 +462,8 @@ class ApplicationSaga:
         details = request.details
         self._learn(details.seen)
         if details.new_names or details.policy.ruled_tools:
-            # The client may be of a later release than the one that has started the saga.
+            # The client may be of a later release than the one that has started the saga. That release may have
+            # renamed tools, or have added tools that its policy has rules for.
             self._guard.follow_release(details.policy, details.new_names)
 
         if (running := self._adopt_orphan(request, state)) is not None:
@@ -460,6 +474,7 @@ class ApplicationSaga:
             if (result := state.result) is not None:
                 return result
             if details.shares_task:
+                # The client may send this call again only because a parallel call has got its approval.
                 refusal = refusal_after_answer(request, state)
                 if refusal:
                     raise ToolRefused(refusal)
@@ -487,6 +502,7 @@ class ApplicationSaga:
         step.adopt(queue=request.details.queue, request=request.id)
         is_still_running = state.running is not None and self._calls.is_in_flight(state)
         if not step.tool.repeatable or not is_still_running:
+            # No retry follows. The request takes its turn after the step has ended, like any repeat of a call.
             return None
         self._calls.steps[request.id] = step
         return state.running
@@ -500,6 +516,7 @@ class ApplicationSaga:
         if not self._dry_run.skips(call, approval_rule):
             return None
         result = await self._dry_run.simulate(self._guard, call, approval_rule)
+        # A reply's result has to be an object, and None would mean that the call has to be made.
         return result if isinstance(result, dict) else {}
 
     async def _make_step(self, request: CallRequest) -> JsonObject | None:
@@ -532,12 +549,14 @@ class ApplicationSaga:
     async def _prepare(self, request: CallRequest) -> Call:
         """Turn a request into a call that the guard has checked and priced."""
         details = request.details
-        # The client does not know which kinds of ids the calls of its scripts have returned.
+        # The client says which arguments are ids that the session must own. But it has not seen the calls of its
+        # scripts, so the kinds of ids that those have returned are added here.
         tool = checking_ids(details.tool.as_tool(), request.args, self._scripts.returned_ids)
         return await self._guard.prepare(tool, AnyObject(request.args), Caller(details.agent or self._start.agent))
 
     def _register(self, request: CallRequest, call: Call, clients_rule: str | None) -> Admitted:
         """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""
+        # The validator has checked this too, but the client may have been replaced while its call was prepared.
         if request.client != self._client:
             raise ToolRefused("not run, because its worker was lost")
         state = self._calls.named(request.details.identity)
