@@ -6,6 +6,9 @@ as the record is behind them.
 
 Temporal keeps a copy of each claim, for as long as it keeps histories. Say the database is set back to a backup from
 before a refund. The copy still points to the refund's step, so a second refund of that order gets the first result.
+
+An action is ``free`` if it may be done, ``done`` if its effect stays, ``undecided`` while its call may yet be undone,
+and ``in_doubt`` if its saga has ended without a known result for the call.
 """
 
 import asyncio
@@ -52,6 +55,7 @@ async def find_action(action: Action) -> Earlier:
             stored = await records.claimant(client, name)
             earlier = await _state_of(client, records, name, stored, own=action.claim)
             if action.claim is None:
+                # The guard only looks, before the call is a step and has the action's lock.
                 return earlier
 
             if earlier.state == "undecided" and pauses:
@@ -71,6 +75,7 @@ async def find_action(action: Action) -> Earlier:
 def _name_of(action: Action, namespace: str) -> str:
     """The name of an action, which is also that of its lock. Each application and each tenant has its own actions."""
     # The application is known by its task queue. The workflow can't add that, because a replay does not know its queue.
+    # Its batches have a second queue, with a suffix, and share the actions of the first.
     application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
     scope = digest([namespace, application, action.tenant, action.tool, action.values])
     return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
@@ -171,7 +176,11 @@ def _claiming_step(steps: Iterable[RecordedStep], key: StepKey, name: str) -> Re
 
 
 def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
-    """Whether a workflow has ended, and the saga's record is up to date with it."""
+    """Whether a workflow has ended, and the saga's record is up to date with it.
+
+    A record that was decided before the workflow began is an earlier workflow's, as that of the commit is after a
+    revocation. A workflow has no state in its search attributes if its saga runs with ``visibility`` off.
+    """
     return (
         workflow.status is not WorkflowExecutionStatus.RUNNING
         and workflow.start_time <= closed.decided

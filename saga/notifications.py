@@ -48,7 +48,7 @@ async def notify(notification: Notification, *, once_per: str) -> None:
     workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
     # The answer is recorded, because a replay may run on a worker that has other receivers, or none.
     if recorded_answer(workflow_id, answer=HAS_RECEIVERS in workflow.extern_functions()):
-        # Otherwise a cancel of the caller would go to the child instead.
+        # Without the shield, a cancel of the caller would be passed on to the child workflow that delivers it.
         await asyncio.shield(_start(notification, workflow_id))
 
 
@@ -88,6 +88,7 @@ class Notifier(Interceptor):
         with without_logs_of("apprise"), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             self._receivers = {number: Apprise(url) for number, url in enumerate(urls, start=1)}
         for number, receiver in self._receivers.items():
+            # Apprise does not raise for an invalid URL: the object is then empty.
             if not receiver:
                 raise CountermandError(
                     f"notification URL {number} of {len(urls)} is not valid: write it as Apprise expects, "

@@ -37,6 +37,7 @@ from countermand.saga.requests import Attempt, Request, start_once
 from countermand.saga.transaction import current_guard, transaction
 
 
+# Not sandboxed, for speed: in Temporal's sandbox, Python runs at a third of its pace.
 @workflow.defn(name=PLANNED_SAGA, sandboxed=False)
 class PlannedSaga:
     """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report."""
@@ -49,7 +50,8 @@ class PlannedSaga:
                 await run_plan(current_guard(), plan)
         except SagaRolledBack as error:
             return error.report
-        # Not inside the block: a saga cancelled after its pivot commits, and the block's exception is swallowed.
+        # This can't be inside the block. If the saga is cancelled after its pivot and commits all the same, the rest
+        # of the block is skipped, and ``transaction`` raises nothing.
         return saga.report()
 
 
@@ -140,7 +142,8 @@ async def _run_group(guard: Guard, group: Sequence[tuple[PlannedStep, AnyTool]],
         prepared = await guard.prepare(tool, filled_args(planned, tool, results), Caller())
         admitted.append(guard.admit(prepared, consent=Consent.waiver(planned.waive_approval)))
 
-    # No call of a group is made before all may be: one of them might be irreversible.
+    # ``clear`` waits for a call's approval and daily limit. No call of a group is made before all are cleared, because
+    # an irreversible call could not be undone if its sibling were then refused.
     for call in admitted:
         await guard.clear(call)
     await asyncio.gather(*map(guard.run, admitted))

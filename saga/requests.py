@@ -98,8 +98,8 @@ async def start_once(
         closed = await read_closed(client, saga_id)
         if closed is not None:
             request.check_repeats(closed.request)
-        # The audit log outlasts the records. An id that it knows is not used again, because a later attempt may exist
-        # behind the attempt that has expired.
+        # ``why_gone`` asks the audit log, which outlasts the records. Say the record of attempt 1 has expired, and
+        # attempt 2 has committed. If the id of attempt 1 were used again, the request would be carried out twice.
         elif not await why_gone(client, saga_id):
             with suppress(WorkflowAlreadyStartedError):
                 await start(saga_id, {REQUEST: request.content})
@@ -120,7 +120,7 @@ async def _still_counts(client: Client, request: Request, saga_id: str, closed: 
     workflow = await describe_workflow(client, saga_id)
     if workflow is not None:
         request.check_repeats(await workflow.memo_value(REQUEST, ""))
-        # A workflow is more recent than the record.
+        # A workflow is more recent than the record. One that has published no state yet counts as open.
         state = await read_state(client, saga_id) or state or SagaState.OPEN
     if state is not None and state != SagaState.COMPENSATED:
         return True

@@ -148,6 +148,7 @@ def current_guard() -> Guard:
 @asynccontextmanager
 async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     """Commit the guard's saga when the body ends, or roll it back if the body raises. Raises as ``transaction``."""
+    # The first saga's handler stays registered after its end.
     has_had_saga = workflow.get_query_handler(STATUS) is not None
     if has_had_saga:
         # Temporal would retry the workflow task forever after any other exception.
@@ -183,6 +184,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     except (Exception, workflow.ContinueAsNewError) as error:  # noqa: BLE001 - rolled back, logged and raised again
         if (failed := _saga_failure(error)) is not None:
             await _roll_back(saga, failed.cause, error)
+            # That has raised, unless the saga has committed after its pivot.
             return
         # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
         # continue as new.

@@ -9,6 +9,9 @@ A lock must outlive any worker, so its table (``table.py``) is the state of a wo
 
 Sagas on any task queue share the locks, and none of these queues is sure to have a worker. So the workflows have their
 own queue, which a process begins to serve when it first needs a lock.
+
+An operator may terminate such a workflow, or *reset* it to an earlier event. The next run then has no table, or an old
+one, and recovers the table from the closed runs.
 """
 
 import asyncio
@@ -87,6 +90,7 @@ class LocksWorkflow:
         self._table = table
         # The releases that have arrived while this run had no table.
         self._releases: list[Release] = []
+        # Who waits for whom in this shard, for the query by which deadlocks are found.
         self._waits: list[Wait] = []
         # The tasks that signal a grant, and the ids of the requests whose sagas have no other way to know of theirs.
         self._signalling: set[asyncio.Task[None]] = set()
@@ -99,10 +103,11 @@ class LocksWorkflow:
             # The previous run may have left requests that can be granted now.
             self._advance(table)
 
-        # A cancel only starts a new history.
+        # A run without a table recovers one at once. A cancel only starts a new history, since the locks must remain.
         with suppress(asyncio.CancelledError):
             history_length = workflow.info().get_current_history_length
             await workflow.wait_condition(lambda: not self._table or history_length() > _MAX_EVENTS)
+        # The next run would not repeat the signal of a grant, so those that are under way have to be delivered first.
         await workflow.wait_condition(lambda: not self._table or not self._signalling)
 
         kept = self._valid_table()
@@ -397,8 +402,9 @@ async def _earlier_runs(client: Client, info: activity.Info) -> AsyncGenerator[W
     Temporal's list of runs lags. If the last run were missing from it, an older table would pass for the current one.
     So this raises where the list has a gap, and the activity is retried.
 
-    Every run with a table descends from one that has waited here until it was listed. So before any gap, there is a
-    run that is still listed as running, or that has continued as new.
+    A gap at the end of the list can be recognized. A run gets its table either here, where it waits until it is listed,
+    or from a run that has continued as new. So if the last runs are missing, the newest run that is listed shows as
+    running, or as continued as new.
     """
     is_complete = False
     try:
@@ -421,5 +427,6 @@ async def _earlier_runs(client: Client, info: activity.Info) -> AsyncGenerator[W
         raise ApplicationError(
             f"{info.workflow_id} grants no locks, because its last run is not listed. If that was deleted, let the "
             "open sagas end, and then delete all runs with this id",
+            # The worker does not log a benign error, and at first the list may only lag.
             category=Category.BENIGN if info.attempt < _LISTED_AT_ATTEMPT else Category.UNSPECIFIED,
         )

@@ -120,8 +120,8 @@ class LockTable(BaseModel):
         """Queue a request, unless it is known."""
         if request.id in self.holds or request.id in self.waiting:
             return
-        # No two requests may arrive at the same time. The newest request of a deadlock has to give way, and with a tie
-        # that could be a request which another has queued behind.
+        # Requests of one workflow task have the same ``now``, but their times have to follow their order in the queue.
+        # The newest request of a deadlock gives way, and with a tie that could be one which another has queued behind.
         since = now
         for other in self.waiting.values():
             since = max(since, other.since + _TICK)
