@@ -67,6 +67,7 @@ class _WriteRow(_Tables):
     namespace: Mapped[str] = mapped_column(_Key, primary_key=True)
     checkpoint: Mapped[str] = mapped_column(_Key, primary_key=True)
     task: Mapped[str] = mapped_column(_Key, primary_key=True)
+    # The write's number within its task. This is unrelated to ``Place``, for which a body is encrypted.
     place: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     path: Mapped[str] = mapped_column(_Key)
     body: Mapped[bytes] = mapped_column(LargeBinary)
@@ -75,7 +76,7 @@ class _WriteRow(_Tables):
 CHECKPOINT_SCHEMA = Schema("checkpoints", _Tables.metadata, version=1)
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
-"""The columns whose values are envelopes."""
+"""The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
 
 
 class BlockingSaver(BaseCheckpointSaver[Any]):
@@ -267,6 +268,7 @@ class SqlSaver(BlockingSaver):
 
     @contextmanager
     def _writing(self) -> Generator[Connection]:
+        # On PostgreSQL, an exclusive transaction would wait for all others that are exclusive, as the audit log's are.
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
             yield connection
 

@@ -100,6 +100,7 @@ class Connection:
         self._slots = asyncio.Semaphore(self._options.connections)
         self._circuit_closed = False
         self._failures = 0
+        # How often the circuit has opened.
         self._opened = 0
         self._last_error: str | None = None
         self._probe: asyncio.Task[None] | None = None
@@ -152,7 +153,9 @@ class Connection:
             return await self._timed(command, self._options.budget)
 
     async def run_blocking(self, command: Callable[[], Awaitable[ResultT]], seconds: float) -> ResultT:
-        """Await one command that Redis may block for ``seconds``. Does not take one of the slots.
+        """Await one command that Redis may block for ``seconds``.
+
+        It does not count against ``connections``: a few waiting readers would otherwise hold up all other commands.
 
         Raises:
             RedisUnavailable: The command failed.

@@ -3,6 +3,9 @@
 The database has every context, and the session's workflow knows the version and the digest of the newest. A turn asks
 for exactly that context: "version 7, digest 3fa…". If Redis has version 6, or other contents, or is down, then the turn
 reads the database. So the cache needs no invalidation, and a wrong value in Redis costs only time.
+
+A session has three values here: its *context* (the conversation), a *snapshot* (the graph's checkpoint at the end of
+its last turn), and its *facts* (what tools and MCP clients have stored for it).
 """
 
 from collections import Counter
@@ -88,6 +91,7 @@ class ContextCache:
         store = partial(VersionedStore, connection, tenant=tenant, envelope=envelope, counts=self._counts)
         self._contexts: VersionedStore[Context] = store(Context, "ctx", ttl=ttl, refresh_ttl=True)
         self._snapshots: VersionedStore[Snapshot] = store(Snapshot, "checkpoint", ttl=ttl, refresh_ttl=True)
+        # No reader knows the digest of the newest facts, so only their expiry ends an outdated copy.
         self._facts: VersionedStore[Facts] = store(Facts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
 
     def for_tenant(self, tenant: str) -> Self:

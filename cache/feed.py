@@ -20,7 +20,6 @@ _FIELD = b"e"
 _BLOCK_MS = 500
 """How long Redis blocks a waiting reader, which bounds how late a tail notices a hung Redis."""
 
-# A key of another type was not written by a feed: replace it.
 _APPEND = """
 local function append() return redis.pcall('XADD', KEYS[1], 'MAXLEN', '~', ARGV[1], '*', 'e', ARGV[2]) end
 local id = append()
@@ -30,6 +29,10 @@ if type(id) == 'table' and id.err and string.find(id.err, 'WRONGTYPE') then
 end
 if type(id) == 'string' then redis.call('PEXPIRE', KEYS[1], ARGV[3]) end
 return id
+"""
+"""A Lua script that appends an event and returns its id. A key that is no stream is not a feed, and is replaced.
+
+Its arguments are the feed's approximate length, the event, and the milliseconds until the feed expires.
 """
 
 _Reply = list[tuple[bytes, list[tuple[bytes, dict[bytes, bytes]]]]]

@@ -77,7 +77,8 @@ class ContextView(Frozen):
     version: Version
     digest: Digest
     source: Source
-    # Clients check each result against its schema. For every field of every message, that took longer than the read.
+    # Clients check each result against its schema. These schemas are shallow, because checking every field of every
+    # message would take longer than the read.
     messages: Annotated[tuple[JsonObject, ...], WithJsonSchema({"type": "array"})]
     state: Annotated[JsonObject, WithJsonSchema({"type": "object"})]
 
@@ -208,7 +209,8 @@ class _Handlers:
         if events:
             return FeedPage(available=True, after=events[-1].id, events=events)
 
-        # Redis can't tell an empty feed from a session that does not exist, so the workflow is asked.
+        # Redis can't tell an empty feed from a session that does not exist, so the workflow is asked for its facts. A
+        # client that continues after an event has seen the session already.
         if after == BEGINNING and await self._sessions.facts(session) is None:
             raise _not_found("session", session)
         return FeedPage(available=True, after=after, events=events)

@@ -32,6 +32,7 @@ class DataSerializer(JsonPlusSerializer):
     """
 
     def __init__(self) -> None:
+        # None selects LangGraph's strict mode.
         super().__init__(allowed_msgpack_modules=None)
 
     @override
@@ -59,6 +60,7 @@ def _names_in(packed: bytes) -> set[_Name]:
             case _:
                 pass
 
+    # The whole value is unpacked like an extension's data. The code, an extension's type, is not used.
     collect(0, packed)
     return names
 
