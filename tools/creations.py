@@ -3,6 +3,9 @@
 Say an agent opens an issue, a person comments on it, and the saga rolls back. Deleting the issue would delete that
 comment too. So the saga reads the issue right after the call, and again before the undo. The user's undo runs only if
 the two values are equal. Otherwise the step has a conflict, and a person decides.
+
+``recorded`` is the call's result as the saga has stored it, or None if the call gave no answer. ``call.snapshot`` is
+what ``after`` has returned.
 """
 
 from collections.abc import Awaitable, Callable
@@ -40,6 +43,7 @@ class _Creation:
 
     def __init__(self, tool: AnyTool, access: Access, results: Results) -> None:
         self._reader = Reader(tool, access, {CALL_KEY, "result", *results.fields})
+        # What ``read`` takes from the call's result: ``result`` itself, or fields of it such as ``issue_id``.
         self._from_result = self._reader.callback.needs - {*self._reader.arguments, *OF_CALL, CALL_KEY}
         self._undo = cast("_Undo", tool.undo)
         self._undoes_by_key = tool.undoes_by_key
@@ -55,7 +59,8 @@ class _Creation:
         if created is None:
             return None
 
-        # One match is enough, because a provider may adjust the other values.
+        # The object fits if an argument equals the field of the same name, such as ``title``. One match is enough,
+        # because a provider may adjust the other values. If no argument is named after a field, any object fits.
         given = as_fields({name: value for name, value in arguments_of(args).items() if name in created})
         mismatches = differing_fields(given, pick(created, given))
         if given and len(mismatches) == len(given):
@@ -64,7 +69,8 @@ class _Creation:
 
     async def undo(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
         """Run the user's undo if nobody has changed the new object, and check that this undo has had an effect."""
-        # Without the call's answer, only its key says which object is the call's own.
+        # Say the call gave no answer. A ``read`` that takes the id from the result can't run then. And if the undo
+        # works by key, only that key says which object is the call's own. In both cases nothing is compared.
         cannot_read = recorded is None and (self._undoes_by_key or bool(self._from_result))
         # An undo that has returned ``Pending`` has passed the check, and may itself have changed the object since.
         is_under_way = call.undo_reference is not None
@@ -98,6 +104,7 @@ class _Creation:
             was_found = call.snapshot is not None
             return Outlook(is_gone=was_found, has_looked=was_found)
 
+        # Any value in the result may be the new object's id. A revocation looks for steps that use these values.
         made = tuple(references_in(recorded.model_dump(mode="json")))
         try:
             check_untouched(call, _left_by(call), current)

@@ -7,6 +7,9 @@ that names only what it needs. Those names also tell the saga what it can do abo
     undo=lambda reference: ...    can undo a pending call, by the provider's reference
     undo=lambda result: ...       needs the result, so a probe has to find that first, or a person decides
 
+A *pending* call has returned ``Pending``: its provider has accepted it, and finishes later. An undo can be pending too.
+A *kit* is one of our own sets of tools with a built-in undo: ``tools/sql/`` and ``tools/files.py``.
+
 ``complete`` reads the parameters, rejects those that can't work, and wraps each function in the saga's form.
 """
 
@@ -64,7 +67,8 @@ class Declaration:
 
     Attributes:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
-        access: The functions that read and write the object of a call.
+        access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
+            A ``compensable`` tool with ``read=`` has both.
         preview: For the SQL and file kits: shows what the undo of a committed call would do.
     """
 
@@ -104,6 +108,7 @@ class Declaration:
         """Convert an exception of the tool's code to the ``ToolError`` that its step records."""
         meaning = self.error_rules(already_handled).judge(error)
         if isinstance(meaning, PartlyDone) and meaning.result is not None:
+            # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
             meaning.result = results.record(meaning.result)
         return meaning
 
@@ -134,10 +139,13 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         options = ToolOptions(locks=lock_of(bare, declared.access)) | options
     tool = with_options(tool, cost, declared.guarantees or Guarantees(), options)
 
-    # Only a read and an irreversible tool have no undo at all.
-    if tool.undo is not None and not (undo and undo.works_by_key):
+    # ``with_options`` assumes that the undo of every idempotent tool finds its effect by key. That is wrong for an undo
+    # that takes no key or needs the result, and for the built-in undo of a ``restorable`` tool.
+    has_undo_by_key = undo is not None and undo.works_by_key
+    if tool.undo is not None and not has_undo_by_key:
         tool = _without_undo_by_key(tool)
     if declared.access is not None and undo is not None:
+        # This is a ``compensable`` tool with ``read=``.
         tool = with_guarded_undo(tool, declared.access, results)
     return tool
 
@@ -184,6 +192,7 @@ class _Undo:
         # A field of the result that is named ``reference`` hides the step's, as an argument does.
         if "reference" in results.fields and "reference" not in self._arguments:
             not_from_result.remove("reference")
+        # ``lambda seat, booking_id, call_key: ...`` has an argument, a value from the result, and one from the context.
         self._from_result = self._callback.needs - not_from_result
         self._from_context = self._callback.needs - self._from_result - self._arguments
 
@@ -198,6 +207,7 @@ class _Undo:
 
     @property
     def _names_step(self) -> bool:
+        """Whether the undo takes ``call_key`` or ``call``."""
         return bool(self._from_context & _NAMES_OF_STEP)
 
     @property
@@ -220,10 +230,11 @@ class _Undo:
         return bool(self._from_result)
 
     def _cannot_do_without_result(self) -> bool:
+        """Whether the undo must not run without the result, even if its parameters would allow that."""
         if self._requires_result:
             return True
-        # The undo allows None as its ``result``. Without another way to find the effect, it could only take None to
-        # mean that there is no effect.
+        # Say the undo is ``def cancel(result: Booking | None)``, and the call gave no answer. Without another way to
+        # find the effect, that undo could only take None to mean that there is no effect.
         has_other_way = self._is_keyed or self._takes_reference or self._declared.probe is not None
         return bool(self._from_result) and not has_other_way
 
@@ -276,10 +287,11 @@ class _Undo:
         )
 
     async def _run(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        """Call the user's undo with the values that it asks for."""
         can_be_polled = self._is_keyed or "undo_reference" in self._callback.needs
         if call.undo_reference is not None and not can_be_polled:
-            # This undo has returned ``Pending`` before. Calling it again could make a second refund, so only a
-            # completion ends the wait.
+            # This undo has returned ``Pending`` before. Calling it again could make a second refund. So the wait ends
+            # only with a ``Completion``: a report from outside, such as the provider's webhook.
             raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
 
         result = self._result_of_call(recorded)
@@ -304,6 +316,8 @@ class _Undo:
         try:
             return self._results.restore(recorded)
         except ToolError:
+            # The record no longer fits, say after a deployment has changed the result's class. An undo that has another
+            # way to find the effect still runs.
             if self._needs_result:
                 raise
             return None
@@ -313,6 +327,7 @@ def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> U
     """Convert an undo's return value to ``Undone``. Raise if it reports a failure, as some clients' results do."""
     # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
     echoed = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
+    # An undo that sends several requests may return all their responses.
     answers = cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]
     for answer in answers:
         if failure := failure_in(answer, echoed):
@@ -356,6 +371,7 @@ def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[Base
             return probed
         return Probed(probed.answer, results.record(probed.result))
 
+    # An instance of the tool's own result model is the call's result, even if a field of it looks like an error.
     if not isinstance(answer, results.model):
         failure = failure_in(answer, arguments_of(args))
         if failure:
@@ -367,6 +383,7 @@ def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[Base
     if not is_found:
         return Probed(ProbeAnswer.NOT_LANDED)
     if answer is True:
+        # The probe has found the effect, but does not know the call's result.
         return Probed(ProbeAnswer.LANDED)
     return Probed(ProbeAnswer.LANDED, results.record(answer))
 

@@ -150,10 +150,12 @@ def _forward(
     """Wrap a typed function, so that its errors and results mean for the step what its declaration says."""
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
+        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
         already_handled = sys.exception()
         try:
             returned = cast("BaseModel", finished(await call_tool_function(function, call, args)))
         except (ToolRefused, ToolUnavailable, StillPending):
+            # These already say what they mean for the step.
             raise
         except Exception as error:
             meaning = declared.tool_error(error, results, already_handled)

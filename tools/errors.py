@@ -20,6 +20,15 @@ means "no effect" only if its type says so, or the tool's declaration does. Take
 - If AWS does not answer, the outcome is unknown: ``ReadTimeoutError`` is not declared.
 
 No name of a class or a module, and no text, takes part in this decision.
+
+The decision is one of these errors:
+
+- ``ToolRefused``: the call certainly had no effect.
+- ``PresumedRefusal``: it probably had none, as in the first case above. An undo by key runs all the same.
+- ``PartlyDone``: it had a part of its effect, which is undone.
+- ``ToolUnavailable``: its outcome is unknown.
+
+Throughout, ``raised`` is the exception that the tool has raised, and ``error`` is the cause that ``_unwrap`` has found.
 """
 
 import socket
@@ -52,7 +61,8 @@ from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
 
 _NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
 
-# A tool may raise these after its effect too, so no message suggests declaring them.
+# A tool may raise these after its effect too, so no message suggests declaring them. The first group means only these
+# very classes, since a provider's own errors derive from them. The second group includes subclasses.
 _TOO_GENERAL = (Exception, RuntimeError, TypeError, AttributeError, NameError, AssertionError)
 _NEVER_SUGGESTED = (OSError, ExceptionGroup, JSONDecodeError, ValidationError, TemporalError)
 
@@ -68,7 +78,8 @@ class ErrorRules:
     """Judges the error of one attempt at a call.
 
     Attributes:
-        refusals: The types that the tool declares as "no effect", as in ``Refusals.errors``.
+        refusals: The types that the tool declares as "no effect"; None if it omits the option. With an empty tuple, not
+            even a ``ToolException`` without a cause is a refusal.
         guarantees: What its provider promises.
         is_read: Whether the tool only reads.
         has_probe: Whether a probe can look up its calls.
@@ -110,12 +121,14 @@ class ErrorRules:
         if self.is_read or isinstance(error, CountermandError):
             return ""
         if _is_rate_limit(error):
+            # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was turned away.
             if not self.guarantees.idempotent and not _answers_a_read(error):
                 return _ADVISE_SINGLE_WRITE
         elif kind := self._type_to_declare(raised, error):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
             return f"If {_full_name(kind)} always means that nothing happened, {change}"
         if self.guarantees.idempotent or self.has_probe:
+            # The saga can already resolve an unknown outcome by itself.
             return ""
         return _ADVISE_KEY_OR_PROBE
 
@@ -125,8 +138,9 @@ class ErrorRules:
         for error in chain:
             if not _is_tool_exception(error):
                 return error
-            # An MCP adapter has one class for the server's errors and for its own timeouts, which have a cause.
-            # Declaring that class must not turn a timeout into a refusal.
+            # A ``ToolException`` of a class in ``refusals`` counts as it is, whatever its cause. But an MCP adapter has
+            # one class for the server's errors and for its own timeouts, which have a cause. Declaring that class must
+            # not turn a timeout into a refusal.
             if self._is_declared(error) and not _has_content_blocks(error):
                 return error
         return chain[-1]
@@ -138,6 +152,7 @@ class ErrorRules:
     def _repeat_after_rate_limit(self, raised: BaseException, error: BaseException) -> ToolError | None:
         """After HTTP 429, the error that makes the saga try the call again; None if that could repeat a write."""
         if self.guarantees.single_write and not _answers_a_read(error):
+            # The tool's only write was turned away. With ``busy``, the saga waits and makes the call again.
             return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=_retry_after(error))
         if self.guarantees.idempotent:
             # Even if the type is declared: with a key, another attempt is safe, and may succeed.
@@ -173,7 +188,7 @@ class ErrorRules:
         cause = _cause_of(error, self.already_handled)
         if cause is None or self._means_no_effect(cause):
             return PartlyDone(str(raised), result=error.result)
-        # Waiting for a busy provider would repeat the part that is done.
+        # The usual advice after HTTP 429 is ``single_write``, whose retry would repeat the part that is done.
         advice = "" if _is_rate_limit(self._unwrap(cause)) else self.advice(cause)
         return AtLeastPartlyDone(_with_advice(str(raised), advice), result=error.result)
 
@@ -193,9 +208,11 @@ class ErrorRules:
         if got_no_answer(raised, self.already_handled):
             return None
         if _is_tool_exception(error):
-            # The adapter's own subclass is private.
+            # For an MCP server's error, suggest ``ToolException`` itself: the adapter's own subclass is private.
             return _tool_exception() if self._is_from_server(error) else None
         if status_of(error) is not None:
+            # The provider has answered with a status below 500. This comes first, because some clients' HTTP errors
+            # are subclasses of ``OSError``.
             return type(error)
         if type(error) in _TOO_GENERAL or isinstance(error, _NEVER_SUGGESTED):
             return None

@@ -61,6 +61,7 @@ _NO_FILE = "not a regular file"
 _MAX_BYTES = 100_000_000
 _DAY = 86_400
 _SPARE_DAYS = 30
+"""How much longer than ``Settings.record_days`` the copies are kept; see ``_remove_expired``."""
 
 
 def undoable(files: T) -> T:
@@ -84,6 +85,7 @@ def undoable(files: T) -> T:
         return cast("T", [_declare(tool, getattr(tool, "root_dir", None)) for tool in tools])
     middleware = cast("Any", copy(files))
     backend = getattr(middleware, "backend", None)
+    # Only in virtual mode does the backend keep all paths inside of its root folder.
     if not getattr(backend, "virtual_mode", False):
         raise ToolDeclarationError(
             "undoable() needs a file toolkit's get_tools(), or middleware over a FilesystemBackend with "
@@ -94,7 +96,11 @@ def undoable(files: T) -> T:
 
 
 def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = False) -> BaseTool:
-    """Declare a file tool with its undo, if it writes. With ``virtual``, the tool takes "/" for the root."""
+    """Declare a file tool with its undo, if it writes.
+
+    ``virtual`` is set for a tool of ``deepagents``, which takes "/" for the root, and needs a ``ToolRuntime``.
+    Otherwise the tool is from LangChain's toolkit, and has the root in its own field ``root_dir``.
+    """
     if tool.name not in _CHANGES:
         return tool
     if root_dir is None:
@@ -110,6 +116,8 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
     def normalized(given: str) -> str:
         return _virtual_path(given) if virtual else _relative_path(given, root)
 
+    # A graph fills ``runtime``, and ``run`` passes it on to a tool of ``deepagents``. It has a default because the
+    # toolkit's tools don't need it, and can be called without a graph.
     def run(idempotency_key: str, runtime: ToolRuntime[Any, Any] = cast("Any", None), **arguments: Any) -> str:  # noqa: ANN401, B008
         if virtual:
             paths = {name: root / arguments[name].lstrip("/") for name in path_arguments}
@@ -117,7 +125,7 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
         else:
             paths = {name: root / arguments[name] for name in path_arguments}
             given = arguments
-        # The declared tool has already told the callbacks of this call.
+        # LangChain's callback handlers have seen this call of the declared tool, and must not see it a second time.
         return _call(idempotency_key, root, paths, changes, lambda: tool.invoke(given, {"callbacks": []}))
 
     # Paths are normalized when the arguments are parsed, so that each file has one lock, however a model spells it.
@@ -128,12 +136,16 @@ def _declare(tool: BaseTool, root_dir: str | Path | None, *, virtual: bool = Fal
     # A virtual path begins with its own slash. In a lock's template, a brace would begin an argument's name.
     lock_prefix = f"file:{root}" if virtual else f"file:{root}/"
     lock_prefix = re.sub("[{}]", "_", lock_prefix)
+    # Say an edit is refused because its old text is not in the file, and the model tries again with another text. That
+    # call replaces the refused one, so the run can still commit. A call that changes another file does not.
+    all_but_changed_paths = tool.args.keys() - changes
     declare = compensable(
         undo=restore_files,
         probe=_probe,
+        # The call's record provides both: a repeat gets the recorded result, and a closed record refuses the call.
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
         cost="free",
-        alternatives=tool.args.keys() - changes,
+        alternatives=all_but_changed_paths,
         locks=[f"{lock_prefix}{{{name}}}" for name in changes],
     ).with_preview(_preview)
     return declare(StructuredTool(name=tool.name, description=tool.description, args_schema=schema, func=run))
@@ -202,6 +214,7 @@ def _call(key: str, root: Path, paths: Mapping[str, Path], changes: Sequence[str
             return record.result
         if record.phase == "closed":
             raise ToolRefused("this call was already refused or undone")
+        # An attempt that died in the phase "started" is repeated, but only if it has not changed a file yet.
         if record.phase == "undoing" or record.current_states() != record.before:
             raise ToolUnavailable("an earlier attempt was cut off, and may have changed the file")
 
@@ -223,6 +236,7 @@ def _call(key: str, root: Path, paths: Mapping[str, Path], changes: Sequence[str
             return text
 
         try:
+            # With the current states as ``after``, whatever the tool has written counts as its own, not as a conflict.
             _restore(folder, record.model_copy(update={"after": record.current_states()}))
         except ToolRefused as conflict:
             # A refusal would say that the call has left nothing.
@@ -340,6 +354,7 @@ def _check_no_conflict(
 
     conflict = Conflict.of(
         [_difference(record, path, current) for path in changed],
+        # A copy can't be put into a folder that is gone, nor in the place of a link or a folder.
         can_be_overwritten=not without_folder and _NO_FILE not in current.values(),
     )
     if overwrite is not None and overwrite == conflict.fingerprint:
@@ -366,6 +381,7 @@ async def _preview(call: StepContext) -> Outlook:
                 raise _copies_missing(folder)
             current = record.current_states()
             differences = [_difference(record, path, current) for path in current]
+            # The record of a call that was undone lists no files.
             return Outlook(is_gone=not differences, cells=tuple(Cell.of("file", each) for each in differences))
 
     return await asyncio.to_thread(look)

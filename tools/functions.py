@@ -34,7 +34,8 @@ IS_TOOL = "countermand_is_tool"
 """The attribute that marks a function which calls a LangChain tool, and so has that tool's parameters."""
 
 _KEYS_OF_TOOLS = {ORIGINAL_KEY: CALL_KEY, KEY: UNDO_KEY}
-"""What providers call the two keys. A tool may be a third party's, so that the user can't rename its parameters."""
+"""The names that providers use for the two keys, each with ours. They count only if the undo is a LangChain tool: that
+may be a third party's, whose parameters the user can't rename."""
 
 
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
@@ -43,7 +44,10 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
 
 
 async def call_tool_function(function: Function, /, *args: object) -> object:
-    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call`` does."""
+    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call`` does.
+
+    Here the wait for a free thread does not count against the call's time limit.
+    """
     return await _result_of(partial(function, *args), call_in_thread)
 
 
@@ -128,6 +132,7 @@ def _source_of(function: Function, parameter: str, offered: Collection[str], arg
     # This comes before the fields of the result: a provider may echo the call's ``idempotency_key`` there, and would
     # take an undo with that key for a repeat of the call.
     key = _key_for_tool(function, parameter)
+    # But if the call has an argument of this very name, the parameter gets that argument.
     if key in offered and parameter not in defaults_of(args):
         return key
 
@@ -157,6 +162,7 @@ def check_names_of_keys(function: Function, offered: Collection[str], *, role: s
     An optional parameter is rejected too: it would silently get its default.
     """
     if not callable(function):
+        # ``Callback.of`` reports this.
         return
     for parameter in inspect.signature(function).parameters:
         name = parameter.lstrip("_")
@@ -188,6 +194,7 @@ def defaults_of(model: type[BaseModel]) -> Mapping[str, object]:
     if not issubclass(model, RootModel):
         return dict.fromkeys(model.model_fields)
     fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})
+    # JSON Schema also allows ``true`` in place of an argument's schema.
     return {name: field.get("default") if isinstance(field, dict) else None for name, field in fields.items()}
 
 

@@ -207,7 +207,10 @@ def is_overwrite_chosen(call: StepContext, conflict: Conflict) -> bool:
 
 
 def check_returned(role: str, returned: object) -> None:
-    """Raise ``ToolUnavailable`` for a client's response with an error status. Data may have a field "error"."""
+    """Raise ``ToolUnavailable`` if the user's function has returned a client's response with an error status.
+
+    A dict, a text or a model is not examined. It is the object's own data, which may well have a field "error".
+    """
     if isinstance(returned, Mapping | str | BaseModel):
         return
     if failure := failure_in(returned, {}):

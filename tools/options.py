@@ -46,6 +46,7 @@ def with_options(
         free=cost == "free",
         approval=options.get("approval", "irreversible"),
         outbox=options.get("outbox", False),
+        # ``complete`` clears this again if the undo's parameters show that it can't work by key.
         undoes_by_key=guarantees.idempotent,
         locks=_lock_templates(tool, options.get("locks", ())),
         once_per=_once_per(tool, options["once_per"]) if "once_per" in options else (),
@@ -199,7 +200,9 @@ def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]
     _check_trust(tool, trust)
 
     sensitive = _sensitive_arguments(tool, trust)
-    # If there are none, keep what was declared: ``sensitive=()`` does not mean the same as None.
+    # If no argument is sensitive, the declared None or ``()`` is kept, because the policy treats them differently. With
+    # None, it does not trace where the call's values come from. With ``()``, it still traces the links and e-mail
+    # addresses in all arguments (``saga/policy/taint.py``).
     tool = replace(tool, trust=replace(trust, sensitive=sensitive or trust.sensitive))
     if trust.owns:
         tool = _with_owner_checks(tool, trust.owns)
@@ -255,8 +258,8 @@ def _with_owner_checks(tool: Tool[ArgsT, ResultT], owns: Mapping[str, Function])
             values[f"{other}_ids"] = [entry.partition("/")[2] for entry in returned if entry.startswith(f"{other}/")]
         return await callbacks[kind](values) is True
 
-    # A workflow may be given the tool without its schema. It finds these arguments under their aliases only if they
-    # are declared as ids.
+    # Say the argument ``order`` is known as an id only by its alias ``orderId``. The saga's workflow may get the tool
+    # without its schema, and so without that alias. So the kind of each checked argument is declared explicitly.
     checked = {argument: kind for argument, kind in kind_by_argument.items() if kind in owns}
     return replace(tool.with_argument_ids(checked), owns=is_owner, owner_kinds=needed_kinds)
 
@@ -266,6 +269,7 @@ def _owner_callback(kind: str, function: Function, tool_label: str) -> Callback:
     parameters = inspect.signature(function).parameters if callable(function) else ()
     lists_of_ids = [parameter for parameter in parameters if parameter.endswith("_ids")]
     offered = {f"{kind}_id", "principal", *lists_of_ids}
+    # Such a function can't ask for the call's arguments, so ``Trust`` only fills the place of their model.
     return Callback.of(function, offered, Trust, role=f"{tool_label}: owns[{kind!r}]")
 
 

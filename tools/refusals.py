@@ -54,7 +54,8 @@ class Refusals:
 
 
 def _as_result_check(member: object) -> ResultCheck:
-    # A class can be called too. Its instance, like a coroutine, would be true and make every result a refusal.
+    """Check a member of the option that is no exception class."""
+    # Calling a class or an async function returns an object that is true, which would make every result a refusal.
     if inspect.isclass(member) or not callable(member):
         raise ToolDeclarationError(f"refusals has {member!r:.60}: {_ADVICE}")
     if inspect.iscoroutinefunction(member):

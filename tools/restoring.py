@@ -10,6 +10,10 @@ reads the object before and after the call, and its undo compares these two valu
 
 If the call got no answer, there is no value after it. The values that the call was to set then take its place. Any
 other difference may be the call's work or a person's, so it is left alone and reported.
+
+``read``, ``write``, ``delete`` and ``sets`` are the user's functions; see ``restorable``. *Ours* are the values that
+the call has written. ``call.snapshot`` is what ``before`` has returned, or later ``after``. It is None if the saga has
+no reading from before the call, as when it makes a call again after a reset of its workflow.
 """
 
 import inspect
@@ -54,6 +58,7 @@ def with_restore(tool: AnyTool, access: Access) -> AnyTool:
         undo_name=f"{tool.name}.restore",
         probe=restorer.probe,
         preview=restorer.preview,
+        # The saga runs ``before`` ahead of each call, and can then undo the call without its result.
         reads_first=True,
         tracking=Tracking(
             before=restorer.before,
@@ -143,6 +148,9 @@ class _Restorer:
     async def after(self, call: StepContext, args: BaseModel, _result: BaseModel) -> Snapshot | None:
         """Read the object after the call, and keep only what the call has changed.
 
+        In the returned snapshot, ``before`` has the old value of each changed field. ``after`` has the new value only
+        where that is the call's own, so the undo reports any other changed field as a conflict.
+
         Returns None if no change shows, since the read may lag behind the call. The undo then infers the change.
         """
         if call.snapshot is None:
@@ -156,16 +164,21 @@ class _Restorer:
         intended = await self._intended(call, args, before)
         changed = differing_fields(before, after)
         if self._sets is not None:
+            # ``sets`` names all that the call changes. Any other difference is somebody else's, and is ignored.
             changed = [name for name in changed if name in intended]
+        # Say the call closes an issue that was closed already. Then no change is to be expected, and the read is
+        # believed. In any other case without a change, the read may have returned the value from before the call.
         was_set_already = bool(intended) and not differing_fields(pick(before, intended), intended)
         if not (changed or was_set_already):
             return None
 
         if self._sets is not None:
+            # These are not the values that were read: a person may have changed one between the call and the read.
             ours = pick(intended, changed)
         else:
             # Say the tool takes ``title`` and ``body``, and the call passes only a title. A new body is then probably
-            # a person's work. With no value of ours for that field, the undo reports it as a conflict.
+            # a person's work, so it is left out of ``ours``. But a body that is empty now counts as ours: the tool may
+            # have written its None there.
             given = arguments_of(args)
             not_given = [name for name in self._reader.arguments if given.get(name) is None]
             maybe_of_others = [name for name in not_given if (after or {}).get(name)]
@@ -197,6 +210,7 @@ class _Restorer:
         if change.old is None:
             await self._undo_creation(call, values, change, reading.fields or {})
         elif reading.fields is None or change.deletes:
+            # The object is gone now, or it was gone after the call and somebody has created it again.
             await self._undo_deletion(call, values, change, reading.fields)
         else:
             await self._undo_update(call, values, change, reading.fields)
@@ -222,6 +236,7 @@ class _Restorer:
             for name in names
         ]
 
+        # ``change.deletes`` is what the saga has seen, and ``access.deletes`` is what the tool declares.
         can_create_again = change.deletes and self._access.deletes
         is_deleted = current is None and bool(change.old) and not can_create_again
         # Calls that change one object have the same lock, so their cells get the same owner.
@@ -230,13 +245,15 @@ class _Restorer:
             is_gone=not differences,
             cells=tuple(Cell.of(owner, each) for each in differences),
             obstacle="its object was deleted" if is_deleted else "",
+            # By these marks, a revocation orders the undos of the sagas that have changed this object.
             changes=tuple(mark(["lock", name]) for name in call.locks),
         )
 
     async def write_stale(self, call: StepContext, args: BaseModel) -> bool:
-        """For ``check``: write the current value with the version from before the call, which is stale by now.
+        """For ``countermand check``: write the current value with the version from before the call, which is stale.
 
-        Returns False if the provider accepts that write, since ``version=`` then protects nothing.
+        Returns False if the provider accepts that write, since ``version=`` then protects nothing. Returns True if the
+        provider rejects it, or if there is nothing to try.
         """
         values = values_for(args, call)
         reading = await self._reader.read(values)
@@ -276,6 +293,7 @@ class _Restorer:
 
         intended = await self._intended(call, args, before or current)
         if before is None:
+            # The object is new. It counts as the call's only as far as it has the values that the call was to set.
             return _Change(old=None, ours=intended)
 
         # At first, every field that differs now may be the call's work.
@@ -285,7 +303,8 @@ class _Restorer:
         if self._sets is not None:
             suspects = [name for name in suspects if name in meant_to_change]
         elif has_not_landed:
-            # The call was given no value for the other arguments. If such a field has a new one, a person has set it.
+            # Say the call was to set the title, which is unchanged, and the body is new. A call that had landed would
+            # have changed the title, so a person has set the body. An empty field stays a suspect, as in ``after``.
             of_others = [name for name in self._reader.arguments if current.get(name)]
             suspects = [name for name in suspects if name not in of_others]
         ours = {name: intended[name] for name in suspects if name in intended}
@@ -318,6 +337,7 @@ class _Restorer:
         self, call: StepContext, values: Mapping[str, object], change: "_Change", current: JsonObject
     ) -> None:
         """Delete the object that the call has created, unless somebody has changed it since."""
+        # An empty ``ours`` means that no value of the call is known, for which ``check_untouched`` takes None.
         check_untouched(call, change.ours or None, current)
         if self._delete is None:
             raise ToolRefused("the call has created its object, and the tool no longer declares delete=")
@@ -332,6 +352,7 @@ class _Restorer:
     ) -> None:
         """Create the object again, if the call was meant to delete it and has done so. Otherwise it is a conflict."""
         old = change.old or {}
+        # ``ours`` is None if the object was not read after the call. Either the call or a person has then deleted it.
         may_be_deleted_by_call = change.deletes or change.ours is None
         if not (self._access.deletes and may_be_deleted_by_call):
             # The call may have renamed the object, so that writing it again would make a second one. Without a
@@ -398,6 +419,7 @@ class _Change:
 
         # All fields of a new object are the call's.
         changed = current if self.old is None else self.old
+        # A changed field without a value of ours may be a person's work, so nothing shows that the call has landed.
         knows_every_value = self.ours.keys() >= (self.old or {}).keys()
         return knows_every_value and not differing_fields(self.ours, pick(current, changed))
 

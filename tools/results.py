@@ -23,7 +23,10 @@ from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.types import JsonObject
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
-"""In an undo: the very object that its call has returned, if this process has made the call."""
+"""In an undo: ``[result]`` with the very object that its call has returned, if this process has made the call.
+
+Otherwise it is empty. The sequence is needed because the result itself may be None.
+"""
 
 
 class Results:

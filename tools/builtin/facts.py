@@ -58,6 +58,7 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
 
     cache = _cache.get()
     if cache is not None:
+        # The cache holds all facts of a session as one value, so they are read again, with the new fact among them.
         await cache.for_tenant(facts.tenant).put_facts(await _facts(call))
 
 

@@ -1,6 +1,8 @@
 """``run_plan_script``: a model's script, whose tool calls are steps of its saga.
 
-The saga runs it (``saga/policy/script.py``). This step records the script with its plan, and an approval covers both.
+The saga runs it (``saga/policy/script.py``): first as a dry run with made-up results, whose calls are the *plan*, and
+then for real. The tool here runs nothing, and so is a read. Its step records the script with its plan, and an approval
+covers both.
 """
 
 import asyncio
@@ -52,7 +54,10 @@ async def continue_script(given: Continuation) -> ScriptProgress:
 
 @activity.defn(name=CHECK_ARGUMENTS)
 async def check_arguments(call: HostCall, planning: bool) -> JsonObject | str:
-    """Validate a call's arguments for a saga without the tool's schema. Return their stored form, or an error text."""
+    """Validate a call's arguments for a saga without the tool's schema. Return their stored form, or an error text.
+
+    While the saga is ``planning``, an argument may be the made-up result of an earlier call, which need not be valid.
+    """
     try:
         tool = served_tools().named(call.tool)
         arguments = parse_arguments(tool.args, call.args, dry_run=planning)

@@ -65,6 +65,7 @@ class ScriptOutcome(Frozen):
     isolation_level: IsolationLevel
 
 
+# The timeout leaves time for a virtual machine to start; see ``microvm.PROBE`` and ``microvm.GRACE``.
 @read_only(approval="always", execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50))).define
 async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
     """Run a Python or shell script on files that you give it, for example to calculate or to convert data.

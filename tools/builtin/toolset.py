@@ -43,6 +43,7 @@ async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> Bu
     """Make a used-up budget for model calls available once more."""
     # Declared as a read because there is nothing to undo: model usage still counts after a rollback.
     if args.day is not None:
+        # A tenant's daily use is counted outside of the saga. Any other budget needs only this call's approval.
         day = LimitsInput(tenant=args.tenant, day=args.day)
         await restart_model_use(activity.client(), day, task_queue=activity.info().task_queue)
     return BudgetExtended()
@@ -97,6 +98,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     cost="free",
     execution=Execution(timeout=timedelta(minutes=2)),
     monitoring=Monitoring(summary="Cancellation of an earlier order"),
+    # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
     trust=Trust(argument_ids={"saga_id": None}),
 ).define
 async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
@@ -116,6 +118,7 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
     """The id of the saga to cancel: one of this conversation, and the same for every attempt of this step."""
     turn = _TURN.match(call.saga_id)
     if turn is None:
+        # The call's saga is not part of a conversation.
         return None
 
     numbers_newest_first = reversed(range(1, int(turn["turn"])))
@@ -146,5 +149,7 @@ BUILTIN = Toolset(
     run_plan_script,
     run_script,
     extend_model_budget,
+    # After a restore from a backup, a rollback has a placeholder step for what its saga may have done since the backup.
+    # ``recorded`` lets a worker find that step's tool, which no workflow can call.
     recorded={AFTER_BACKUP.name: AFTER_BACKUP}.get,
 )

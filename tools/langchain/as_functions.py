@@ -53,6 +53,7 @@ def as_function(tool: BaseTool) -> Function:
     # The undo may be a declared tool itself. Its code must then run as part of the undo, and not as a new step.
     tool = getattr(tool, "wrapped", tool)
     if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
+        # This is a typed tool from ``declare_typed``, whose LangChain tool has only a schema.
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
     parameters = _parameters_of(tool)
 
@@ -64,6 +65,7 @@ def as_function(tool: BaseTool) -> Function:
         if error is not None:
             raise ToolUnavailable(error)
         if tool.response_format == "content_and_artifact":
+            # The tools of an MCP adapter have this format.
             return _answer_in(result)
         return result
 
@@ -82,6 +84,7 @@ def _parameters_of(tool: BaseTool) -> _Parameters:
         return _Parameters(of_code)
 
     schema = tool.args_schema if isinstance(tool.args_schema, dict) else tool.get_input_jsonschema()
+    # The JSON schema of a tool without arguments may lack "properties".
     fields = tool.args if "properties" in schema else {}
     required = schema.get("required", ())
     argument_names = {_parameter_for(tool, name): name for name in fields}

@@ -46,6 +46,7 @@ _NOT_RECORDED = ""
 """The recorded text of an entry whose value may be a secret. No JSON text is empty."""
 
 application_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("application_loop", default=None)
+"""In an activity of an application: the event loop of the user's own code, if it has one."""
 
 _BLOCKED_AFTER = 1.0
 """Seconds until the application's loop counts as blocked. It may be waiting for this undo, in a sync ``with``."""
@@ -82,7 +83,8 @@ class CallContext:
         if as_json(held.value) != held.json_when_returned:
             # The application has mutated the object, which may no longer describe the effect.
             return []
-        # A check after an undo looks for the effect of a late attempt, which may differ from the one in the result.
+        # Say an attempt at the call got no answer. The saga then repeats the undo later, as a *check*, in case that
+        # request arrives late. The effect of such a request may differ from the one that this result describes.
         is_check_after_undo = activity.info().activity_id.endswith(":check")
         return [] if is_check_after_undo else [held.value]
 
@@ -106,6 +108,7 @@ class CallContext:
 
         for name, value in self.settings.items():
             if value is None:
+                # Another process gets None from ``configurable.get(name)`` too, without a placeholder that fails.
                 continue
             # The saga records the principal anyway, so such a value is no secret.
             is_of_principal = type(value) is str and value in {principal.user, principal.tenant}
@@ -140,7 +143,7 @@ class CapturedContexts:
     """What this process knows of the contexts of one saga's calls.
 
     Attributes:
-        by_request: The contexts of the calls that this process has made.
+        by_request: The contexts of the calls that this process has made, by their ``StepContext.request``.
         listed: The application's ``undo_context``, by which the contexts of the other calls are restored.
     """
 

@@ -147,12 +147,14 @@ def _as_step(tool: BaseTool, declared: Declaration, parameters: StepParameters, 
     if step.outbox:
         _check_needs_no_graph(tool)
     if step.undo_name and "." not in step.undo_name:
-        # The function that undoes a call is often a tool of the same agent too, so the undo needs a name of its own.
+        # Tools and undos are both activities, whose names must differ. But the undo ``cancel`` is often a tool of the
+        # same agent too, so it is named ``book.cancel``. A name with a dot, like ``book.undo``, is unique already.
         step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
     return step
 
 
 def _check_needs_no_graph(tool: BaseTool) -> None:
+    """Reject a tool with ``outbox=True`` that takes the graph's state or config: its call runs after the graph."""
     if from_graph := _filled_by_graph(tool):
         raise ToolDeclarationError(
             f"tool {tool.name!r} runs at the commit (outbox=True), when no graph can fill {from_graph[0]!r}: "
@@ -184,6 +186,7 @@ def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = Non
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
     namesakes.note(tool)
 
+    # A ``Tool`` that is already complete has no declaration. It has all its options itself.
     declared = declared or Declaration(tool.effect, {})
     parameters = StepParameters(keys=frozenset(), contexts=frozenset())
     return _wrap(shown, Definition(tool, Results(tool.result), declared, parameters, on_worker=True))
@@ -277,6 +280,7 @@ def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callback
     injected = injected_names(tool) - supplied_by_saga
     for callback in callbacks:
         for name, parameter in inspect.signature(callback).parameters.items():
+            # ``Callback.of`` has already rejected a required parameter of that name.
             if name in injected and parameter.default is not parameter.empty:
                 raise ToolDeclarationError(
                     f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: remove that parameter "
@@ -364,6 +368,7 @@ def record_result(
         if declared.refusals.include_result(result):
             raise ToolRefused(text_of(result))
     elif declared.effect is not Effect.READ:
+        # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
         _raise_if_looks_failed(result, arguments, results, declared)
 
     recorded = results.record(result)

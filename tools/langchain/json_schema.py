@@ -54,6 +54,7 @@ def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
     # The original is compiled only to check it: errors must name places in the schema as its author wrote it.
     compile_validator(schema, of)
 
+    # The saga supplies idempotency keys, so a model must neither see nor pass one, however the schema spells it.
     hidden = {KEY, ORIGINAL_KEY}
     for part in _applicable(schema):
         properties = part.get("properties")

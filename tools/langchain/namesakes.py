@@ -94,6 +94,7 @@ def names() -> set[str]:
 
 def may_have_effect(name: str) -> bool:
     """Whether any tool that was declared with this name has an effect, or runs scripts."""
+    # ``run_plan_script`` is declared as a read, but the calls of its script may have effects.
     return name == RUN_PLAN_SCRIPT or (name in _names and _names[name].has_effect)
 
 

@@ -1,7 +1,8 @@
 """Records whatever a LangChain tool returns, so that its undo and a resumed graph get the same value.
 
 A saga stores a result as a JSON object, which people, models and policies can read. But JSON loses types: an undo that
-expects a ``Decimal`` must not get a string. So where JSON is not exact, the field ``EXACT_VALUE`` is added::
+expects a ``Decimal`` must not get a string. So where JSON is not exact, the field ``EXACT_VALUE`` is added. For a tool
+without a return annotation, that gives::
 
     returned             recorded fields          EXACT_VALUE
     {"id": 7}            {"id": 7}                (absent: the JSON is exact)
@@ -9,6 +10,9 @@ expects a ``Decimal`` must not get a string. So where JSON is not exact, the fie
     Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
     an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
     an open connection   its text                 None: only the process that has the object can undo the call
+
+With an annotation such as ``-> Decimal`` or ``-> tuple[int, str]``, pydantic rebuilds the exact value from the JSON
+alone, and ``EXACT_VALUE`` is absent.
 """
 
 import ast
@@ -99,8 +103,12 @@ class AnyResults(Results):
 
     @override
     def record(self, value: object) -> BaseModel:
-        # The effect has happened, so no error of a validator, a comparison or a conversion may lose its record.
+        """Record a value in the first form that is exact: JSON, a literal, LangGraph's format; or else converted.
+
+        The effect has happened, so no error of a validator, a comparison or a conversion may lose its record.
+        """
         if isinstance(value, ExternalResult):
+            # The value is a record already.
             return value
         value = self._pick(value)
         fields = _as_fields(as_json(value))
@@ -170,6 +178,7 @@ class AnyResults(Results):
         with suppress(PydanticUserError):
             schema = self._adapter.json_schema()
         if "properties" in schema:
+            # The result is an object with known fields, which are recorded as they are.
             return schema
 
         # Any other result is recorded in the field ``_WRAPPED``. If its shape is unknown, a dry run makes up a text,

@@ -89,7 +89,10 @@ class Definition:
     script_tools: tuple["Definition", ...] = ()
 
     def has_functions_of(self, other: "Definition") -> bool:
-        """Whether both were declared with the very same undo, probe, price and checks of ownership."""
+        """Whether both were declared with the very same undo, probe, price and checks of ownership.
+
+        A saga knows a tool only by its name. So it accepts two tools of one name only if they share these functions.
+        """
         if self.on_worker or other.on_worker:
             # Such a tool may bring functions that its declaration does not list.
             return False
@@ -203,6 +206,7 @@ def _scope_in(config: RunnableConfig) -> Scope | None:
 class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly."""
 
+    # The annotation keeps pydantic from validating the fields of ``Definition``.
     definition: Annotated[Definition, GetPydanticSchema(lambda _, schema_of: schema_of(Any))] = Field(
         exclude=True, repr=False
     )
@@ -256,6 +260,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
             if scope := current_scope():
                 scope.note_unparsed(self.declaration, tool_input, call_id)
             raise
+        # LangChain passes these to ``_run`` or ``_arun``, as keyword arguments.
         return {"arguments": arguments, "call_id": call_id}
 
     @override

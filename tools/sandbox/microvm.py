@@ -31,7 +31,7 @@ PROBE = 5.0
 """Seconds in which a machine has to start with KVM. A device /dev/kvm does not mean that it does."""
 
 _accelerators: list[str] = []
-"""The accelerator that works here, once it is known."""
+"""QEMU's accelerator that works here, as the first item; empty until the first job has found it."""
 
 UNUSED = {"site-packages", "dist-packages", "test", "idlelib", "tkinter", "turtledemo", "ensurepip", "lib2to3"}
 """Folders of Python's library that would only make the machine start later."""

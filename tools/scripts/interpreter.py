@@ -118,6 +118,7 @@ def _run(session: MontySession, script: str, answered: Sequence[AnsweredCall]) -
                 if answer is None:
                     return ScriptProgress(call=call, printed=printed.output)
                 if answer.call != call:
+                    # This run has taken another path than the earlier ones, so their answers do not apply.
                     return ScriptProgress(error=f"it called {call.tool} where it had called {answer.call.tool} before")
                 if answer.refusal:
                     state = state.resume({"exception": RuntimeError(answer.refusal)})

@@ -94,6 +94,7 @@ _REJECTION_CODES = {
 """The rejections that drivers do not raise as one of the classes that ``is_rejection`` lists."""
 
 _READ_ONLY_CODES = {"25006", 1792, "SQLITE_READONLY"}
+"""A write in a read-only transaction, on PostgreSQL, MySQL and SQLite."""
 
 
 class Contention(Exception):

@@ -9,6 +9,9 @@ the call's connection. For ``UPDATE items SET price = 7 WHERE id = 17`` it does 
 
 ``Rows``, an ORM session and Core statements all pass through here. Raw SQL and triggers do not. The dialect detects
 their writes afterwards, and the call is then refused; see ``check_accounted``.
+
+The *referrers* of a row are the rows that refer to it by a foreign key. A key's action is ``PASSIVE`` if it changes
+none of them. A *counter* is a column that the tool changes with ``rows.add``.
 """
 
 import re
@@ -54,8 +57,9 @@ class Capture:
 
     Attributes:
         changes: In order; an undo reverses them one by one, the last first.
-        needs_rehearsal: Whether only a trial can show that the undo works. No trial is needed if each statement
-            changed one row of a ``TableVersion.plain`` table.
+        needs_rehearsal: Whether the undo has to be tried in a savepoint before the call commits, because only that can
+            show that it works. No trial is needed if each statement changed one row of a ``TableVersion.plain``
+            table: one without triggers, rules or missing privileges.
     """
 
     def __init__(self, tables: Tables) -> None:
@@ -275,7 +279,8 @@ class Capture:
     ) -> list[Change]:
         """Read the referrers of an updated row again, and pair each with its image from before the update."""
         child = self._tables.writable(foreign_key.child)
-        if any(set(further.referred) & set(foreign_key.columns) for further in child.children):
+        has_referrers_of_its_own = any(set(further.referred) & set(foreign_key.columns) for further in child.children)
+        if has_referrers_of_its_own:
             raise ToolRefused(f"the change would cascade through {child.name} to further tables, which can't be undone")
 
         changes: list[Change] = []
@@ -299,6 +304,7 @@ class Capture:
 
         row = before or after or {}
         key = only_columns(row, definition.key)
+        # An image lacks the columns that the database computes.
         if None in key.values() or len(key) < len(definition.key):
             raise ToolRefused(f"the primary key of {definition.name} is null or computed: an undo could not find it")
 
@@ -389,6 +395,7 @@ def _check_sql(*, statement: str, context: DefaultExecutionContext, **_: object)
     """Refuse SQL that would end the call's transaction, and upserts, which may overwrite a row that has no image."""
     if _ENDS_TRANSACTION.search(statement):
         raise _ends_transaction()
+    # ``is_crud``: SQLAlchemy has built this INSERT, UPDATE or DELETE. The dialect deals with the writes of raw SQL.
     if context.is_crud and _UPSERTS.search(statement):
         target = statement.partition("(")[0].strip()
         raise ToolRefused(f"an upsert can't be undone ({target}): read the row, then insert or update it")

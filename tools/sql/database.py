@@ -2,7 +2,8 @@
 
 The user writes only the business rule. The rest of this package supplies the undo and the probe. A writing call passes
 through ``waiting.py`` (wait for other sagas), ``Transactions.transact`` (one transaction, in a thread), and
-``journal.py``, which runs the function with its ``Rows``, captures the changes, and marks the changed rows.
+``journal.py``, which runs the function with its ``Rows``, captures the changes, and marks the changed rows. A *mark*
+keeps other sagas from a row until the saga that has changed the row has ended (``marks.py``).
 """
 
 import asyncio
@@ -54,7 +55,11 @@ T = TypeVar("T")
 _DIALECTS: dict[str, type[Dialect]] = {"sqlite": SQLite, "postgresql": PostgreSQL, "mysql": MySQL, "mariadb": MySQL}
 _MAX_CONFLICTS = 20
 _UNDO_WAIT = timedelta(seconds=5)
-"""How long one attempt at an undo waits for other sagas. Only a revocation has to wait: its marks were released."""
+"""How long one attempt at an undo waits for other sagas.
+
+A rollback never waits, because its saga still holds its marks. A revocation may: its saga has committed, and other
+sagas have been free to use the rows since.
+"""
 
 if TYPE_CHECKING:
     from countermand.tools.langchain.saga_tool import SagaTool
@@ -116,6 +121,7 @@ class Transactions:
         """Run a call's transaction once no other saga holds its rows. Raises as ``transact``, or ``ToolBusy``."""
         earlier_writes = next(_pool(self.url()).writes)
         if earlier_writes % SWEEP_EVERY == 0:
+            # Now and then, a write first releases the marks of sagas that have ended.
             await sweep(self.transact)
         return await when_free(self.transact, work, call, lock_timeout)
 
@@ -133,6 +139,7 @@ class Transactions:
 
     async def preview(self, call: StepContext) -> Outlook:
         """Look at what the undo of a call would find."""
+        # This needs a writing transaction, because the undo is tried in a savepoint.
         return await self.transact(lambda tables: preview_undo(tables, call))
 
     async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
@@ -288,6 +295,7 @@ def sql_tool(
         declare = compensable(
             undo=transactions.restore_rows,
             probe=find,
+            # The journal provides both: it has one entry for each key, which an early undo takes from its call.
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
             cost=cost,
             **options,

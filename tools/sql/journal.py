@@ -6,6 +6,9 @@ A call and its entry are one transaction, and keys are unique. For a call with t
 - A duplicate of the call finds ``k``, and returns the recorded result.
 - The undo restores the images of ``k``, and adds ``k:undo``. A duplicate of the undo finds that entry.
 - An undo that arrives before its call adds ``k`` itself, as not effective. The late call finds it, and is refused.
+
+A call also places *marks* on its rows, which keep other sagas away until its own has ended (``marks.py``). A *counter*
+is a column that the tool changes with ``rows.add``.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -64,6 +67,7 @@ def write_once(
 
     capture = Capture(tables)
     try:
+        # The savepoint keeps the transaction usable after a failed statement, for ``check_refusal``.
         with tables.connection.begin_nested(), capture.listening(), Rows(tables, call.key) as rows:
             result = write(rows, args)
     except (ToolRefused, DBAPIError) as error:
@@ -119,7 +123,8 @@ def preview_undo(tables: Tables, call: StepContext) -> Outlook:
     changes = _changes_of(entry)
     marks = list(marks_of(tables, changes))
     cells = tuple(_cells_of(tables, changes))
-    # A row counts as changed even if its mark is shared, so that the undos of one counter keep their order: a credit
+    # A revocation orders the undos of its sagas by what each one changes, and by what it only uses, such as the
+    # customer to which an order refers. A row with a counter counts as changed although its mark is shared: a credit
     # can only be undone after the debit that has spent it.
     changed = tuple(mark(each.resource) for each in marks if each.change or not each.shared)
     used = tuple(mark(each.resource) for each in marks if each.shared)

@@ -164,6 +164,7 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
     later = _find_placed(tables.connection, marks, by_later_sagas)
     for mark in marks:
         if mark.change is None:
+            # This mark is on a unique value. Only that of a row has columns to compare.
             continue
         for other in later[mark.resource]:
             same_columns = set(mark.change.written) & set(other.written)
@@ -313,6 +314,7 @@ def _endangered_additions(tables: Tables, change: Change, others: Sequence[_Plac
         undone: list[_Addition] = []
         for addition in additions:
             is_credit = addition.amount > 0
+            # For a counter's lowest value its credits are undone, and for its highest its debits.
             if addition.column in is_lowest and is_credit == is_lowest[addition.column]:
                 undone.append(addition)
         if undone and not _accepts_without(tables, change, undone):
@@ -323,7 +325,8 @@ def _endangered_additions(tables: Tables, change: Change, others: Sequence[_Plac
 def _worst_cases(change: Change, counters: Sequence[str]) -> Iterator[dict[str, bool]]:
     """Yield each combination of the counters' extremes. True stands for a counter's lowest value, False its highest."""
     if len(counters) == 1 and len(change.amounts) == 1:
-        # The other extreme was valid before this change, and the change has moved the counter away from that bound.
+        # With one counter, one extreme is enough. After a debit only the lowest value can be invalid: the highest was
+        # valid before the debit, and is lower now. After a credit it is the reverse.
         counter = counters[0]
         is_debit = change.amounts[counter] < 0
         yield {counter: is_debit}
@@ -341,6 +344,7 @@ def _accepts_without(tables: Tables, change: Change, additions: Sequence[_Additi
     row = tables.image(definition, change.key) or {}
     values = only_columns(row, [addition.column for addition in additions])
     if not values:
+        # The row is gone, as when the call has deleted it after its addition. No undo could subtract from it.
         return False
     for addition in additions:
         values[addition.column] = plus(values[addition.column], addition.amount.copy_negate())

@@ -24,11 +24,13 @@ _Values = dict[ColumnProperty[object], object]
 
 def open_session(connection: Connection) -> Session:
     """Open a session whose flush raises ``Contention`` if it would overwrite a change that it has not seen."""
+    # With a savepoint, the session's commit and rollback do not end the call's transaction.
     session = Session(connection, join_transaction_mode="create_savepoint", expire_on_commit=False)
     # For each object, the attributes that this session has already written.
     flushed: dict[InstanceState[object], set[str]] = {}
 
     def check_before_flush(*_: object) -> None:
+        # All values of a new object are this session's own, so none of them is compared later.
         for new in session.new:
             state = instance_state(new)
             flushed[state] = set(state.attrs.keys())
@@ -65,6 +67,7 @@ def _lock_and_compare(session: Session, state: InstanceState[object], loaded: _V
     columns = [attribute.columns[0] for attribute in loaded]
     has_key = [column == value for column, value in zip(mapper.primary_key, key, strict=True)]
     query = select(*columns).select_from(mapper.persist_selectable).where(*has_key)
+    # ``key_share`` takes the weaker lock, which does not block new references to the row; see ``Tables.images``.
     current = session.execute(query.with_for_update(key_share=True)).first()
 
     if current is None or any(_differs(old, new) for old, new in zip(loaded.values(), current, strict=True)):

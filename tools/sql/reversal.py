@@ -7,6 +7,9 @@ that has changed a price from 9 to 7:
 2. *Restore.* The price is set to 9. The columns that the call did not write are left alone.
 3. *Verify.* The row is read again, because a trigger or a rule may have altered or ignored the statement.
 
+A column that the tool has declared ``harmless`` is neither compared nor verified. A *counter* is a column to which the
+call has added an amount (``Change.counted``); the undo subtracts that amount instead of writing the old value.
+
 After any failure the caller rolls the transaction back, so that a call's rows are restored together or not at all.
 """
 
@@ -97,7 +100,8 @@ def _undo_insert(tables: Tables, definition: Definition, change: Change, changes
             # The foreign key's action would silently delete or change the referrers. Only the row itself may be one.
             _check_referrers(tables, foreign_key, change, allowed=[change])
         elif not tables.dialect.names_violations:
-            # The database would reject the delete too, but without saying which table is in the way.
+            # SQLite would reject the delete too, but without saying which table is in the way. The call's own rows may
+            # still refer to this one, since they are undone in the same transaction.
             _check_referrers(tables, foreign_key, change, allowed=changes_of_call)
 
     tables.connection.execute(definition.table.delete().where(matches(definition.table, change.key)))
@@ -159,6 +163,7 @@ def _values_to_restore(change: Change, current: Image) -> Image:
             # Other calls' additions must remain, so only this call's amount is subtracted.
             values[name] = plus(current[name], change.amounts[name].copy_negate())
         else:
+            # A harmless column, such as ``updated_at``, keeps its newer value.
             values[name] = current[name]
     return values
 

@@ -186,7 +186,9 @@ class Rows:
         if is_read_only:
             return self.select(query)
 
+        # ``key_share`` takes the weaker lock, which does not block new references to the rows; see ``Tables.images``.
         rows = self.select(query.with_for_update(key_share=True))
+        # If the tool refuses the call because of these rows, ``check_refusal`` looks for open sagas that changed them.
         key_columns = table.primary_key.columns.keys()
         for row in rows:
             row_key = {name: to_image_value(row[name]) for name in key_columns}

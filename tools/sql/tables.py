@@ -85,6 +85,7 @@ class Definition:
         constraints = [constraint for constraint in self.table.constraints if isinstance(constraint, UniqueConstraint)]
         indexes = [index for index in self.table.indexes if index.unique and index.columns]
         declared = {tuple(unique.columns.keys()) for unique in (*constraints, *indexes)}
+        # The columns to which a foreign key refers are unique too, and its references mark their values.
         referred = {foreign_key.referred for foreign_key in self.children}
         conditions_by_group = {columns: set[str]() for columns in declared | referred}
 

@@ -102,7 +102,7 @@ async def _release_ended(transact: Transact, saga_by_step: Mapping[str, str]) ->
 
 
 async def _still_open(saga_ids: set[str]) -> set[str]:
-    """Ask Temporal which of these sagas still hold their locks."""
+    """Ask Temporal which of these sagas may still undo a step: those that run, or whose rollback is unfinished."""
     if not activity.in_activity():
         # Outside an activity, as in a test of the tool, calls belong to no saga.
         return set()
@@ -157,8 +157,9 @@ class _Waiter:
         self._renewed = time.time()
         self._dequeue(tables)
 
-        # A call that began later may have queued first. From now on that call waits for this one. If this entry also
-        # named that call as a blocker, the two would look like a deadlock.
+        # Say call B began after this call, but joined the queue first, and so is in ``busy.ahead``. The queue is
+        # ordered by ``since``, so from now on B waits for this call. If this entry also named B as a blocker, the two
+        # would look like a deadlock.
         earlier = select(WAITS.c.saga_id).where(WAITS.c.step_key.in_(busy.ahead), WAITS.c.since < self._since)
         blockers = {*busy.holders.values(), *tables.connection.scalars(earlier)}
         tables.connection.execute(

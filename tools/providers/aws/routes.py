@@ -153,6 +153,8 @@ async def restore(step: StepContext, route: RouteHostName, result: Routed | None
 
     # The current records are not the step's. Either the step is not in effect, or its records were edited.
     still_has_marker = any(_step_key_in(record) == step.step_key for record in current)
+    # Without a result, other records may just mean that the step's batch has failed. With one, somebody has replaced
+    # the step's records, unless the previous ones are back.
     was_routed = result is not None
     was_overwritten = was_routed and current != route.replaces
     if still_has_marker or was_overwritten:

@@ -48,6 +48,7 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     # The price depends on the account, so bound the spending by a limit on the number of calls.
     cost="free",
     execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
+    # The user gives these ids, and no tool returns them. None exempts them from the policy's check of ownership.
     trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
     monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
 )

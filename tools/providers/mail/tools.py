@@ -28,7 +28,7 @@ STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
 
 _TIMEOUT = 10.0
-"""Seconds for each response; shorter than the tool's start-to-close."""
+"""Seconds for each response; shorter than ``SEND_TIMEOUT``, the time limit of the whole call."""
 
 SEND_TIMEOUT = timedelta(seconds=15)
 

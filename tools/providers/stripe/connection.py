@@ -35,7 +35,7 @@ from countermand.saga.model.types import StepContext
 ResponseT = TypeVar("ResponseT")
 
 RESPONSE_TIMEOUT = timedelta(seconds=8)
-"""Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
+"""Timeout of one request; shorter than the time limit of a tool's attempt, so that the tool can still report it."""
 
 IN_USE_DELAY = timedelta(seconds=3)
 """Delay before a key that is in use is sent again; Stripe does not name one."""
@@ -168,6 +168,7 @@ def _key_error(error: stripe.StripeError) -> ToolUnavailable:
 def _server_error(error: stripe.StripeError) -> ToolUnavailable:
     """Convert an error after which the request may have had an effect."""
     if error.http_status == HTTPStatus.CONFLICT:
+        # The key is in use, although the SDK has not raised this as an ``IdempotencyError``.
         return _key_error(error)
     headers = error.headers or {}
     if headers.get("idempotent-replayed") == "true":

@@ -70,6 +70,7 @@ async def fence(key: str, amount: int, currency: str, send: Send[object]) -> Non
             # The step's request has reached Stripe. If it is stuck, the step may have continued with the next key.
             if await _is_stuck(candidate, send):
                 continue
+        # The step moves to its next key only after a stored 500, so it will use no later one.
         return
 
 
@@ -84,6 +85,7 @@ async def _is_stuck(used_key: str, send: Send[object]) -> bool:
     except StoredFailure:
         return True
     except ToolRefused:
+        # The stored response is a refusal, such as a declined card.
         return False
     return False
 

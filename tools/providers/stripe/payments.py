@@ -117,7 +117,10 @@ async def find_authorization(call: StepContext) -> CardPayment | Pending | Faile
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
-    """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
+    """Release a hold, or refund it if it was captured since.
+
+    Pass the ``charge`` only if there is no ``result``: the undo then uses up the step's key, to stop a late request.
+    """
     if charge is not None and not _has_reached_stripe(call):
         # The step's request may still be on its way, and would place a hold after this undo.
         amount = to_stripe(charge.amount)
@@ -324,6 +327,7 @@ def _has_expired(intent: PaymentIntent) -> bool:
 def _is_refunded(intent: PaymentIntent) -> bool:
     """Whether a payment that ``_read`` returned is fully refunded."""
     charge = intent.latest_charge
+    # Unless the request has asked Stripe to expand the charge, this field has only the charge's id.
     return charge is not None and not isinstance(charge, str) and charge.refunded
 
 
@@ -373,6 +377,7 @@ def _payment(intent: PaymentIntent) -> CardPayment:
     return CardPayment(
         payment_id=intent.id,
         status=intent.status,
+        # ``amount_received`` is 0 until the capture, and may then be only a part of the held amount.
         total=from_stripe(intent.amount_received or intent.amount, intent.currency),
     )
 
@@ -381,7 +386,7 @@ def _payment(intent: PaymentIntent) -> CardPayment:
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:
-    """List a tool's holds. One that was captured is listed as ``PASSED_ON`` until it is fully refunded."""
+    """List a tool's holds. A captured one is ``PASSED_ON`` to the capturing step, until it is fully refunded."""
     holds: list[ListedEffect] = []
     async for intent in _payments_to_reconcile():
         if not metadata_of(intent, KEY_FIELD) or metadata_of(intent, TOOL_FIELD) != tool:

@@ -68,6 +68,7 @@ async def _amount(args: HoldCardPayment) -> Money:
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(_amount),
+    # Releasing a hold is safe in any order, so this undo does not wait for one that fails.
     execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
 )
@@ -91,6 +92,7 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> CardPaym
     undo=refund_card_payment,
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    # The limits count the amount once, as the cost of the hold.
     cost="free",
     execution=Execution(timeout=BANK_TIMEOUT, provider="stripe"),
     monitoring=Monitoring(list_effects=list_captures, money="capture"),

@@ -56,6 +56,7 @@ class MySQL(Dialect):
         unwritable = "" if "ENGINE=InnoDB" in definition else "it is no InnoDB table"
         if self.connection.exec_driver_sql(_TRIGGERS, (schema or None, table)).first():
             unwritable = "it has triggers, and MySQL does not report what they write"
+        # No table counts as plain, so the undo of every write is tried before its call commits.
         return TableVersion(name, version, plain=False, unwritable=unwritable)
 
     @override

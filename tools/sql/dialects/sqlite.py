@@ -125,6 +125,7 @@ class SQLite(Dialect):
 
     def _note_access(self, action: int, table: str | None, column: str | None, _: object, trigger: str | None) -> int:
         """The authorizer: allow everything, but note each write that is not captured as a suspect."""
+        # SQLite keeps its own records, such as the last generated keys, in the tables ``sqlite_…``.
         if action not in _WRITES or not table or table.startswith("sqlite_"):
             return sqlite3.SQLITE_OK
         if trigger or not self._statement_is_captured:
