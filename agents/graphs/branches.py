@@ -13,6 +13,9 @@ Effects do not branch::
 The new branch has no message about Oslo, although that flight is booked. So ``Fork`` gives the branch a notice, or with
 ``on_fork="undo"`` revokes the flight first. After overlapping runs, ``ThreadOfRun`` copies the messages of the other
 run to the thread.
+
+A *notice* is a message for the branch's model. The *origin* is the checkpoint from which the new run starts. An effect
+is *lost* for a branch if that has no message about it. ``LASTING`` is committed or kept.
 """
 
 from collections.abc import AsyncGenerator, Sequence
@@ -92,6 +95,7 @@ async def branches(thread: Thread, caller: Caller, *, start: str | None, since: 
         since: Reading stops at this checkpoint. Without it, reading stops at once if the last run is on this branch.
     """
     found = Branches()
+    # The sagas whose messages ``ThreadOfRun`` has copied to the own branch.
     merged: set[object] = set()
     # The next checkpoint of the own branch, and up to when that branch knows of the calls of its saga.
     ancestor = start
@@ -114,6 +118,7 @@ async def branches(thread: Thread, caller: Caller, *, start: str | None, since: 
                 break
 
             if checkpoint_id != ancestor:
+                # If the own branch continues with an update, that was one of an older checkpoint: its time won't count.
                 known_until = None
                 if stamp:
                     found.others.setdefault(stamp.saga, checkpoint_id)
@@ -121,11 +126,13 @@ async def branches(thread: Thread, caller: Caller, *, start: str | None, since: 
 
             ancestor = (saved.parent_config or {}).get("configurable", {}).get("checkpoint_id")
             merged.add(saved.metadata.get(MERGED))
-            # An update of the newest checkpoint takes over the results of the tasks that have finished since.
+            # An update of the newest checkpoint takes over the results of the tasks that have finished since. So the
+            # time of that update, which has no stamp, counts for the stamped checkpoint before it.
             known_until = known_until or datetime.fromisoformat(saved.checkpoint["ts"])
             if stamp is None:
                 continue
-            if since is None and not found.others:
+            is_last_run_on_own_branch = not found.others
+            if since is None and is_last_run_on_own_branch:
                 break
             found.own.setdefault(stamp.saga, known_until)
             known_until = None
@@ -196,7 +203,8 @@ class Fork:
         origin: Where the run starts from.
         undoes: Whether committed sagas are revoked (``on_fork="undo"``).
         principal: On whose behalf the run acts.
-        starts_over: Whether the origin's own saga is undone, all of whose calls came after the origin.
+        starts_over: Whether the origin's saga is undone, and all its calls came after the origin. The run then
+            begins another saga, where it would otherwise raise ``SagaRolledBack``.
         undone: The sagas that the fork has rolled back or revoked.
         notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
         tools: The tools of the irreversible calls that remain.
@@ -250,9 +258,10 @@ class Fork:
             self.undone.append(report)
 
         is_origin_undone = self._is_origins(saga.id) and lost == "all" and report.state not in _INTACT
-        # By default, a run that an operator has revoked is not replayed.
+        # If an operator has revoked the saga, the run makes its calls again only with ``on_fork="undo"``.
         if is_origin_undone and (self.undoes or is_undone_by_fork):
             self.starts_over = True
+        # A saga that is still open is left to the new run, and of a compensated one nothing remains.
         if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
             await self._add_notice(report)
 
@@ -269,6 +278,7 @@ class Fork:
             if progress is None or progress.ended is None:
                 continue
             transaction.earlier = transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
+            # An equal call of the new run then gets the recorded result, unless that result is another user's.
             if progress.principal == self.principal and not self._spans_runs:
                 transaction.memo.offer(progress, saga_id)
 
@@ -290,6 +300,7 @@ class Fork:
         if progress is None:
             # Only the saga's history could tell, and Temporal has deleted that.
             return "some"
+        # ``committed_in`` marks a result that this saga has only reused from an earlier one.
         effects = [entry for entry in CallMemo.of(progress).effects() if not entry.committed_in]
         later = [entry for entry in effects if entry.made > known_until]
         if len(later) == len(effects):
@@ -298,6 +309,7 @@ class Fork:
 
     async def _check_can_undo(self, saga: SagaReport, lost: _Lost, *, continues: bool) -> None:
         """Raise unless the fork can deal with a saga as ``on_fork="undo"`` promises. This comes before any undo."""
+        # A saga that has stopped after its pivot is not intact either, but a resumed run can still finish it.
         is_rolled_back = saga.state not in _INTACT and not can_go_forward(saga)
         relies_on_its_calls = continues and self._is_origins(saga.id) and lost != "all"
         if is_rolled_back and relies_on_its_calls:
@@ -333,7 +345,10 @@ class Fork:
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
-        """Whether an open saga is left to the new run, which must then repeat the lost calls or be rolled back."""
+        """Whether an open saga is left to the new run, which must then repeat the lost calls or be rolled back.
+
+        A ``keep_open`` saga never is. Its lost calls may belong to later messages, and would commit unnoticed.
+        """
         if not self._is_origins(saga_id) or self._spans_runs:
             return False
         return not (self.undoes and lost == "all")
@@ -376,6 +391,7 @@ class ThreadOfRun:
         report = finished.report
         if report is not None and _needs_notice(report, finished):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
+        # The marks miss a run that has ended just after this one has compared them (see marks.py).
         if not self.marks.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
 
@@ -436,6 +452,7 @@ class ThreadOfRun:
         known: list[Any] = await self.thread.messages(caller)
         known_ids = {getattr(message, "id", None) for message in known} - {None}
         theirs: list[Any] = await branch.messages(caller)
+        # A state without the reducer ``add_messages`` may have messages without ids, which are compared by value.
         missing = [each for each in theirs if getattr(each, "id", None) not in known_ids and each not in known]
         if not missing:
             return
@@ -457,6 +474,7 @@ class ThreadOfRun:
 
 def _needs_notice(report: SagaReport, finished: Finished) -> bool:
     """Whether the end of a run's own saga makes the run's messages untrue."""
+    # A kept saga has undone nothing, and its run may be resumed. If new input comes instead, that run adds the notice.
     if not finished.notice or undid_nothing(report) or keeps_calls(report):
         return False
     # A notice would drop the tasks with which the run can be resumed, and the messages are true without it.

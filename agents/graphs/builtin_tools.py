@@ -46,7 +46,8 @@ def plan_script_tool(*tools: SagaTool) -> SagaTool:
     """
     if not tools or not all(hasattr(tool, "definition") for tool in tools):
         raise ToolDeclarationError("pass the tools that a script may call, each declared, as with @read_only")
-    # A corrected script replaces one that has failed.
+    # The tool itself has no effect: only the script's calls have. With ``alternatives``, a call with a corrected
+    # ``script`` makes up for one that was refused, which would otherwise roll the run back.
     script = declare_typed(plan_script.run_plan_script, Declaration(Effect.READ, {}, alternatives=["script"]))
     script.definition = replace(script.definition, script_tools=tuple(tool.definition for tool in tools))
     script.description += f"\n\nIt can call: {', '.join(tool.name for tool in tools)}."
@@ -75,6 +76,7 @@ def commit_transaction() -> str:
     Until then nothing is final, and everything is undone if the user stops replying: say so in your answers.
     """
     transaction = _transaction()
+    # This raises if the run acts for another principal than the saga's, who must not commit it.
     transaction.apply_options()
     transaction.memo.decision.commit = True
     _save(transaction)
@@ -94,7 +96,7 @@ def abort_transaction(reason: str) -> str:
     return "It is undone when you have answered. Call no more tools."
 
 
-# Otherwise a rollback would name them as undeclared tools.
+# These two count as declared reads. Otherwise a rollback would name them as tools whose effects it could not undo.
 commit_transaction.metadata = {DECLARED: Effect.READ.value}
 abort_transaction.metadata = {DECLARED: Effect.READ.value}
 
@@ -142,7 +144,11 @@ class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
 
 
 def takes_while_pending(graph: Graph, given: object) -> bool:
-    """Whether new input can join an interrupted run. It must not bypass a ``before_agent`` hook, such as a filter."""
+    """Whether a new message can join a run that waits for a pending call, that is one whose result comes later.
+
+    The message then arrives as an update of the resumed run, and so would bypass a ``before_agent`` hook, such as a
+    filter of the user's input.
+    """
     # Only the middleware puts the message behind the answer of the pending call.
     has_middleware = f"{KeepOpenMiddleware.__name__}.before_model" in graph.nodes
     has_input_hook = any(node.endswith(".before_agent") for node in graph.nodes)

@@ -44,6 +44,7 @@ async def check_session_limit(transaction: Transaction, thread: Thread, caller: 
     by_saga = await spent_on(thread, transaction, caller, since=since)
     own = by_saga.get(transaction.remote.id, ())
     session = transaction.earlier.merged(spent_by_others(by_saga, transaction.remote.id))
+    # An expense of this saga that ``earlier`` has too must not count twice.
     others = [expense for expense in session.spent if expense not in own]
     try:
         check_session(limit, others, own)
@@ -54,7 +55,9 @@ async def check_session_limit(transaction: Transaction, thread: Thread, caller: 
 
 
 def needs_check(transaction: Transaction, *, is_own: bool) -> bool:
-    """Whether the caller would take a run's answer as final. A model may claim effects that it never had.
+    """Whether to run the ``check``: only if the caller would otherwise take the run's answer as final.
+
+    That includes a run without any effect, since a model may claim effects that it never had.
 
     Args:
         transaction: The run's transaction.
@@ -65,7 +68,9 @@ def needs_check(transaction: Transaction, *, is_own: bool) -> bool:
         # The check would look for effects that a dry run has not had, or that a later message may add.
         return False
     if transaction.state.failure or transaction.remote.ended or memo.decision.abort_reason:
+        # The saga does not commit in any case.
         return False
+    # Unfinished work is rolled back in any case too, if it has effects and the default ``rollback`` applies.
     has_effects_to_undo = is_own and transaction.options.is_strict and bool(memo.effects())
     return not (has_effects_to_undo and why_unfinished(memo))
 

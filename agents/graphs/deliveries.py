@@ -140,19 +140,23 @@ class Delivery:
         if answers_interrupt:
             return True
         if request is None:
+            # Without a key, only an answer can be recognized as a repeat.
             return False
         if given is None:
             # A run from an older checkpoint, with a new key, asks for another answer.
             regenerates = thread.checkpoint_id and not stamp.saga.startswith(request.name)
             return not (regenerates and await is_over(transaction, stamp))
         if isinstance(given, Command):
+            # A command with only an update or a ``goto`` belongs to the last request while that is under way.
             return not await is_over(transaction, stamp)
+        # New messages are a new request, unless they deny a call of the open saga by answering in its tool's place.
         return await thread.is_answered_by(given, caller) and await is_open(transaction, stamp)
 
     async def _resume_once(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> None:
         """Detect an answer that was delivered before: it must neither answer the next question, nor fork the thread."""
         transaction = self._transaction
         if self._start.input is None:
+            # Such a run only continues, and has no answer that could count twice.
             return
         names = await self._name_answer(thread, stamp, request, caller)
         if not names:
@@ -167,13 +171,15 @@ class Delivery:
         if earlier_answers.isdisjoint(names):
             return
 
+        # The answer is a repeat. With ``first`` set, the graph does not run, and the caller gets the earlier result.
         first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
         transaction.first = FirstOutcome(names[0], first.report if first else None, {}, [])
 
     async def _name_answer(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> list[str]:
         """Set ``resumed_by``, and return those of its names that would show this delivery to be a repeat."""
         names: list[str] = []
-        # The key of the run's own request names no answer.
+        # The ids of a request's sagas begin with its name. A client may pass that request's key again with each
+        # answer, so such a key does not tell answers apart.
         if request and not stamp.saga.startswith(request.name):
             self.resumed_by.append(request.name)
             names.append(request.name)
@@ -249,7 +255,10 @@ def _sorted(value: JsonValue) -> object:
 
 
 class KeptResults:
-    """Keeps the results of one graph. As with a tool's result, kept data can only choose among known classes."""
+    """Converts the results of one graph to JSON and back, for the repeats of its requests.
+
+    As with a tool's result, stored data can't make this process load a class: it only chooses among known ones.
+    """
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
@@ -297,6 +306,7 @@ def _without_secrets(value: object, name: str) -> object:
         return [_without_secrets(item, name) for item in value]
     plain: Any = as_json(message_to_dict(value) if isinstance(value, BaseMessage) else value)
     masked: Any = masked_json(plain, name)
+    # Pydantic has hidden a ``SecretStr`` in ``plain`` already, but ``value`` still has the secret.
     if masked == plain and _HIDDEN not in str(plain):
         return value
     return messages_from_dict([masked])[0] if isinstance(value, BaseMessage) else masked

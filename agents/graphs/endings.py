@@ -11,6 +11,9 @@ normally, and the graph has acted on that answer. These agents have not, althoug
     model: book(flight)    tools: booked    model: book(hotel)    router: END        (the last call is never made)
 
 A tool with ``return_direct``, a structured response and a handoff are normal ends: the model has chosen them.
+
+An early end is recorded as a *stop*, and a call with an effect that never reaches its tool as a *refusal*. Either one
+keeps the saga from committing by default. A *read* is a call of any tool without a declared effect.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -48,7 +51,7 @@ class GraphRun:
         last_answer: The last answer that a model has given in the graph.
         messages: The messages of its state, as its last task has got them.
         step: Its current superstep.
-        may_continue: Whether its refusals are left to its agent.
+        may_continue: Whether its refusals roll nothing back, because of a ``rollback`` option.
     """
 
     parent: Position
@@ -108,7 +111,7 @@ class Endings:
         self._open: dict[_CallKey, _OpenCall] = {}
         self._closed: set[_CallKey] = set()
         # The names that are tools for an agent, because its earlier calls of them were answered.
-        self._served: set[tuple[Agent, str]] = set()
+        self._answered_names: set[tuple[Agent, str]] = set()
         self._stopped_graphs: list[GraphRun] = []
 
     def model_asked(self, speaker: Speaker, prompt: Sequence[object]) -> None:
@@ -122,6 +125,7 @@ class Endings:
         if graph.last_answer is not None:
             # Only the first prompt of a graph shows with what it was started.
             return
+        # A stopped graph is no longer failed if the same node runs this one, with the results of all its effects.
         results = {message.tool_call_id for message in prompt if isinstance(message, ToolMessage)}
         for stopped in self._stopped_graphs:
             is_same_work = graph.path[: len(stopped.path)] == stopped.path
@@ -141,6 +145,7 @@ class Endings:
             if is_same_agent and not self._has_effect(earlier.call, earlier.graph):
                 self._close(key)
 
+        # An agent is *midway* while its model has yet to read the results of its calls.
         calls_tools = any(self._is_tool(speaker.agent, call["name"]) for call in answer.tool_calls)
         unfinished.set_midway(speaker.agent, midway=calls_tools)
         needed_tools: list[str] = []
@@ -148,9 +153,12 @@ class Endings:
             name = call["name"]
             self._open[name, call["id"]] = _OpenCall(call, speaker.graph, speaker)
             if not self._tools.is_known(name):
+                # ``_may_be_removed`` needs to know that this release had no such tool either.
                 unfinished.add_unknown_name(name)
             if self._has_effect(call, speaker.graph) and self._transaction.is_shared(name):
                 needed_tools.append(name)
+        # A release that lacks one of these tools must not resume the run. That can't be required of a tool which is
+        # not shared, since a node declares it only while it runs.
         unfinished.set_asked(speaker.agent, needed_tools)
 
         if reason := why_incomplete(answer):
@@ -180,7 +188,7 @@ class Endings:
     def tool_answered(self, name: str, call_id: str) -> None:
         """Note that a tool has returned the answer to a call."""
         if left := self._open.get((name, call_id)):
-            self._note_served(left)
+            self._note_answered(left)
         self._close((name, call_id))
 
     def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
@@ -208,7 +216,7 @@ class Endings:
                 # The answers that new input brings along are those of earlier sagas.
                 is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
                 if is_of_this_saga:
-                    # The memo ignores this if the call has reached its tool.
+                    # The memo ignores this if the call has reached its tool. The superstep before this one answered.
                     self._refuse(call, graph, step - 1, f"{answer.text:.200}")
                 self._close(key)
             else:
@@ -221,6 +229,7 @@ class Endings:
             return
         self._memo.set_failed(graph.parent, graph.name, failed=True)
         if not failed:
+            # Unlike a failed graph, this one has returned its messages, with which its parent may run it again.
             self._stopped_graphs.append(graph)
             self._memo.graph_stopped(graph.parent, graph.name)
         # Another run of the graph counts as a retry if it follows an error, or if it has to repeat this run's effects.
@@ -232,6 +241,7 @@ class Endings:
         for left in self._open.copy().values():
             if not self._has_effect(left.call, left.graph):
                 self._stop_for_open_read(left)
+            # Code that makes the call with the model's arguments need not add an answer to the messages.
             elif not self._memo.has_succeeded(left.call["name"], self._arguments(left.call, left.graph)):
                 self._refuse(left.call, left.graph, left.graph.step, "the run ended before this call was made")
 
@@ -239,6 +249,7 @@ class Endings:
         """Count an agent as stopped if it has not got the result of its last call, whose tool has no effect."""
         name = left.call["name"]
         if left.speaker is None:
+            # The call was only in a state's messages, so no agent of this run is known to wait for it.
             return
         if left.progress == "failed":
             self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
@@ -258,12 +269,12 @@ class Endings:
         for left in self._open.copy().values():
             if left.call["id"] == answer.tool_call_id and answer.name in {None, left.call["name"]}:
                 left.progress = "failed" if answer.status == "error" else "made"
-                self._note_served(left)
+                self._note_answered(left)
 
-    def _note_served(self, left: _OpenCall) -> None:
+    def _note_answered(self, left: _OpenCall) -> None:
         """Note that a call was answered, so that its agent's later calls of that name expect an answer too."""
         if left.speaker is not None:
-            self._served.add((left.speaker.agent, left.call["name"]))
+            self._answered_names.add((left.speaker.agent, left.call["name"]))
 
     def _why_early(self, speaker: Speaker, update: Mapping[str, object]) -> str:
         """Return why a node's update ends its agent early, or an empty string if it does not."""
@@ -316,6 +327,7 @@ class Endings:
         """Return a call's arguments in the form by which the memo compares calls."""
         args: JsonObject = to_jsonable_python(call["args"], fallback=str)
         declared = self._tools.declarations(call["name"], in_subgraph=bool(graph.parent))
+        # Of several tools with that name, nothing says whose defaults apply.
         return without_defaults(declared[0], args) if len(declared) == 1 else args
 
     def _has_effect(self, call: ToolCall, graph: GraphRun) -> bool:
@@ -323,7 +335,7 @@ class Endings:
 
     def _is_tool(self, agent: Agent, name: str) -> bool:
         """Whether an agent's call expects an answer. A structured response, or a signal to stop, is a call too."""
-        return self._tools.is_known(name) or (agent, name) in self._served
+        return self._tools.is_known(name) or (agent, name) in self._answered_names
 
 
 def _updates_in(output: object) -> Iterator[Mapping[str, object]]:

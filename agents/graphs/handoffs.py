@@ -32,7 +32,8 @@ HANDOFFS = f"{_TRANSFER}*"
 
 
 def _add_or_replace(earlier: Any, update: Any) -> list[AnyMessage]:  # noqa: ANN401 - as for add_messages
-    # An agent returns all its messages, and not the removal of those that its summary covers.
+    # An agent that has summarized returns its whole list, which begins with the summary. That list has no removals, so
+    # ``add_messages`` would keep the messages that the summary covers.
     match update:
         case [BaseMessage() as first, *_] if is_notice(first, Notice.SUMMARY):
             return [*update]

@@ -10,6 +10,10 @@ new run's input::
     invoke(..., older_checkpoint)           as above, once the other branches are dealt with (branches.py)
 
 The run then stamps its own checkpoints, for the next run.
+
+A *notice* is a message that tells the thread's model what was undone. A *question* is an interrupt. A *fork* is a run
+from an older checkpoint. ``transaction.earlier`` is what the policy knows of the thread's earlier runs: what they have
+spent, and whether they have read untrusted text (the *taint*).
 """
 
 import uuid
@@ -61,7 +65,7 @@ class Joining:
         self._transaction = watcher.countermand_scope.transaction
         self._watcher = watcher
         self._delivery = delivery
-        self._kept = kept
+        self._kept_reads = kept
         # By the ids of their tasks, the questions that this run has taken off the thread.
         self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
         # The id that a server, such as LangGraph's Agent Server, has given to the run.
@@ -91,6 +95,7 @@ class Joining:
         """
         transaction = self._transaction
         fork = await self._leave_branches(origin, caller)
+        # ``before`` is the stamp that this run inherits.
         if origin is None:
             before = Stamp(saga="", run="")
         else:
@@ -110,7 +115,8 @@ class Joining:
         transaction.check_open()
         await self._guard_remaining_effects(stamp)
         if transaction.key is not None and transaction.earlier != SessionState():
-            # The key has started the saga before the thread was read.
+            # The key has started the saga before the thread was read, so its policy lacks the thread's past. A
+            # ``Pause`` without a deadline only delivers that, and pauses nothing.
             await transaction.remote.pause(Pause(seen=transaction.earlier))
 
     def stamp_checkpoints(self, stamp: Stamp) -> None:
@@ -136,7 +142,8 @@ class Joining:
         """End the sagas that a fork leaves behind, and set ``since``. The result is empty if the run does not fork."""
         thread = self.thread
         fork = Fork(self._transaction, origin, self._delivery.undoes)
-        if thread.checkpoint_id and thread.start is None and fork.undoes:
+        names_unknown_checkpoint = thread.checkpoint_id and thread.start is None
+        if names_unknown_checkpoint and fork.undoes:
             raise CountermandError(
                 "on_fork='undo' needs a checkpoint of the outermost graph, and this thread has none with the id "
                 f"{thread.checkpoint_id}: take a config from get_state_history()"
@@ -148,7 +155,7 @@ class Joining:
         if thread.start and may_fork:
             found = await branches(thread, caller, start=thread.start)
             newest = found.newest
-            # A block may have run on another branch before.
+            # A block may have run the graph on another branch before. That saga is this run's own, and stays open.
             found.others.pop(self._transaction.remote.id, None)
             if found.others and self._may_meet_saga:
                 fork.principal = await self._delivery.principal(caller)
@@ -158,7 +165,8 @@ class Joining:
                 self.since = newest
                 return fork
 
-        # A run that has not reached its end has not looked for overlapping ones, so this run looks for both.
+        # A run looks for overlapping runs at its end. If the last one has not got there, this run looks back to where
+        # that one began.
         self.since = origin.stamp.since if origin and origin.is_unfinished else newest
         return fork
 
@@ -173,6 +181,7 @@ class Joining:
         # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
         update = await self.thread.with_notices(fork.notices, caller)
         command = self.input if isinstance(self.input, Command) else Command()
+        # A command has only one update, and the caller's own is not replaced.
         if update and not command.update:
             self.input = replace(command, update={"messages": update})
 
@@ -200,6 +209,7 @@ class Joining:
             return stamp
 
         if await self._denies_open_call(origin.stamp, caller):
+            # The saga continues, so that it counts the denial as a refusal. But new input drops the paused tasks.
             stamp = await self._continue(origin, caller)
             transaction.memo.abandon_after(stamp.run, origin.step)
             return stamp
@@ -211,14 +221,16 @@ class Joining:
 
         stamp = await self._end_last_saga(origin, caller)
         if origin.was_turned_away and not await self.thread.is_answered_by(self.input, caller):
-            # The run that was turned away has left its calls open, since it could have been resumed instead.
+            # The last run has failed with ``Overloaded``, and has left its model's calls without answers, since it
+            # could have been resumed. Now it can't be, and providers reject a conversation with such calls.
             await self.thread.close_calls(caller, run_id=origin.run_id)
         return stamp
 
     async def _joins_pending_call(self, stamp: Stamp, caller: Caller) -> bool:
         """Whether the input is a message for a ``keep_open`` saga whose run only waits for a provider."""
         thread = self.thread
-        if not stamp.may_stay_open or thread.checkpoint_id:
+        is_fork = bool(thread.checkpoint_id)
+        if not stamp.may_stay_open or is_fork:
             return False
         if not takes_while_pending(thread.graph, self.input):
             return False
@@ -276,13 +288,15 @@ class Joining:
 
     async def _address_answer(self, origin: Origin, caller: Caller) -> None:
         """Give an answer to an approval the id of its interrupt, so that no ``interrupt()`` of the task takes it."""
+        # After ``_withdraw_questions``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
         has_withdrawn_question = not all(origin.listed.values())
         if not (has_withdrawn_question or any(map(is_approval, origin.interrupts))):
             return
         if isinstance(self.input, Command):
             self.input = addressed(self.input, origin.interrupts)
         if origin.keeps_answer:
-            # An approval does not replace that answer, so the task's next ``interrupt()`` would get it again.
+            # The checkpoint still has an earlier answer without an id. An answer with an id does not replace that one,
+            # so the task's next ``interrupt()`` would get it again.
             await self.thread.drop_answer(caller)
 
     async def _check_release(self, origin: Origin, caller: Caller) -> None:
@@ -290,6 +304,7 @@ class Joining:
         transaction = self._transaction
         memo = transaction.memo
         if origin.stamp.saga != transaction.remote.id and self._may_meet_saga:
+            # The calls to check are in that saga's notes, which this transaction has not loaded yet.
             progress = await transaction.saga(origin.stamp.saga).progress()
             if progress is not None and progress.ended is None:
                 memo = CallMemo.of(progress)
@@ -301,6 +316,7 @@ class Joining:
         stamp = origin.stamp
         self._watcher.root.name = stamp.run
         self._watcher.endings.continues = True
+        # A run asks one question in words at a time. If a block resumes its own run, that may now ask the next.
         transaction.asked_in_words.pop(stamp.run, None)
 
         if stamp.saga != transaction.remote.id:
@@ -310,11 +326,11 @@ class Joining:
                 # That saga has not begun. With its id, runs that resume the checkpoint at the same time share it.
                 transaction.remote = transaction.saga(stamp.saga)
                 transaction.earlier = transaction.earlier.merged(stamp.earlier)
-        await self._kept.load_ids(caller)
+        await self._kept_reads.load_ids(caller)
         return stamp
 
     async def _withdraw_questions(self, origin: Origin, caller: Caller) -> None:
-        """Take an approval in words off the thread. If it has no answer yet, its call asks again.
+        """Take a question of ``approvals="text"`` off the thread. If it has no answer yet, its call asks again.
 
         LangGraph lists an interrupt until its whole superstep has ended. A server would show "May I pay Ada?" again,
         and its user's yes would go to the next question, about Bob. After a Stop, it would take any message for an
@@ -324,6 +340,7 @@ class Joining:
             if any(map(is_in_words, listed)):
                 await self.thread.set_interrupts(task_id, (), caller)
                 self._withdrawn[task_id] = listed
+                # LangGraph would otherwise reject the answer, whose interrupt the task no longer lists.
                 self._configure({**LENIENT_RESUME})
 
     def _continue_after_edit(self, origin: Origin, run: str) -> None:
@@ -340,10 +357,12 @@ class Joining:
         self._watcher.renumbering = Renumbering(after=origin.step, at_most=at_most)
 
         if is_fork and self.input is None and memo.replays:
-            # A replay runs the whole next superstep again, also if a release has renamed its nodes.
+            # A replay of a committed saga runs the whole next superstep again. Its calls are released here, since a
+            # node that a release has renamed would not release them by starting.
             memo.abandon_after(run, origin.step)
 
-        # After a pivot, the update may be the notice that these very tasks were skipped.
+        # If the saga has stopped after its pivot, the update may be our own notice that these very tasks were
+        # skipped. They then still have to run before a commit.
         was_stopped = memo.finishes and not self._transaction.remote.started
         if not (origin.is_paused_here or was_stopped):
             # An update has answered for the paused tasks, or a fork may never reach them.
@@ -354,11 +373,11 @@ class Joining:
     async def _load_taint(self, caller: Caller) -> None:
         """Tell the policy if a run on any branch of the thread has read untrusted text."""
         transaction = self._transaction
-        may_be_news = self.thread.start and not transaction.earlier.tainted
-        if may_be_news and await self._kept.is_tainted(caller):
+        may_be_tainted_unnoticed = self.thread.start and not transaction.earlier.tainted
+        if may_be_tainted_unnoticed and await self._kept_reads.is_tainted(caller):
             transaction.earlier = transaction.earlier.merged(SessionState(tainted=True))
         # The stamp passes a known taint on to later runs.
-        self._kept.knows_taint = transaction.earlier.tainted
+        self._kept_reads.knows_taint = transaction.earlier.tainted
 
     async def _report_end_to_thread(self, origin: Origin | None, fork: Fork, caller: Caller) -> None:
         """Arrange that the thread learns how the transaction ends."""
@@ -370,9 +389,11 @@ class Joining:
         if origin and origin.is_unfinished:
             self.marks.run_continues()
 
+        # By then the run has written checkpoints of its own, and a notice belongs after the newest.
         head = replace(thread, checkpoint_id=None)
         of_run = ThreadOfRun(transaction, head, self.since, self.marks, fork, self._run_id)
         transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
+        # Otherwise the transaction marks its threads when it starts its saga.
         if transaction.remote.started:
             await of_run.mark(caller)
 
@@ -383,7 +404,7 @@ class Joining:
         return Stamp(
             saga=transaction.remote.id,
             run=self._watcher.root.name,
-            # The ids that the thread owns are in its messages.
+            # ``owned`` has the ids that tools have returned. The next run finds those in the thread's messages.
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
             may_stay_open=transaction.options.keep_open is not None,
             committed=without_repeats(*before.committed, *fork.committed)[-REMEMBERED:],
@@ -397,6 +418,7 @@ class Joining:
     async def _guard_remaining_effects(self, stamp: Stamp) -> None:
         """Keep the run from repeating an effect that a fork or an unfinished rollback has left in place."""
         transaction = self._transaction
+        # Any call of these tools needs an approval.
         transaction.remains.tools.update(map(namesakes.current_name, stamp.asks))
         # The effects of the saga that this run finishes are its own.
         unresolved = set(stamp.unresolved) - {stamp.finishes}

@@ -5,7 +5,7 @@ process finds only the subagent's summary, and would let an effect pass without 
 requires. In the same way it would not know that tools return card ids, and would let a guessed one pass.
 
 So both are stored before the graph gets the read's result, as checkpoints in namespaces of their own. This needs no
-saga, and no request to Temporal.
+saga, and no request to Temporal. That a thread has read untrusted text is called its *taint*.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ class KeptReads:
     async def save(self, caller: Caller) -> None:
         """Store what is new. If that fails, so does the transaction."""
         reads = self._transaction.reads
-        # In turns, so that the newest checkpoint has all ids.
+        # Parallel tasks write one after the other, so that the newest checkpoint has all ids.
         async with self._writing:
             try:
                 if self.lacks_taint:
@@ -71,10 +71,12 @@ class KeptReads:
                 if reads.has_unsaved_ids:
                     checkpoint = empty_checkpoint()
                     checkpoint["channel_values"] = {"ids": reads.dump_ids()}
+                    # A checkpointer stores only the values that have a version.
                     checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
                     await self._put(_IDS + self._run.name, checkpoint, caller)
             except NotImplementedError:
                 logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
+                # ``dump_ids`` has cleared this.
                 reads.has_unsaved_ids = True
             except Exception as problem:  # noqa: BLE001 - raised after the rollback
                 self._transaction.fail(problem)

@@ -11,6 +11,11 @@ may have ended meanwhile::
     has committed, or was kept     gets the results of its calls; a new call is a step of another saga
     has stopped after its pivot    finishes the work in a second saga, and then commits both
     was rolled back                raises ``SagaRolledBack``, unless the checkpoint precedes all of its calls
+
+The second saga of a run *finishes* the first, whose id is in ``Stamp.finishes``. ``transaction.earlier`` is what the
+thread has spent and read before. ``remote.started`` says that the transaction has a saga already, as it has in a block
+after an effect, or with an idempotency key. ``progress()`` only reads a saga, whereas ``resume()`` takes it over; both
+return None if the saga does not exist. ``LASTING`` is committed or kept.
 """
 
 from contextlib import suppress
@@ -53,12 +58,13 @@ _FIRST_PART_UNDONE = Cause(kind=CauseKind.NOT_COMMITTED, message="an operator ha
 
 
 async def awaits_provider(transaction: Transaction, state: StateSnapshot, stamp: Stamp) -> bool:
-    """Whether the thread's saga is open, and its run is interrupted for nothing but pending steps."""
+    """Whether the thread's saga is open, and its run is interrupted for nothing but steps whose results come later."""
     if not state.interrupts or not all(map(is_for_pending, state.interrupts)):
         return False
     last_answers = takewhile(lambda message: message.type != "ai", reversed(state.values["messages"]))
     if any(map(error_in, last_answers)):
-        # Behind a new message, a parallel call that other middleware has blocked would not count as refused.
+        # Say a middleware has answered a parallel call with an error. ``Endings`` looks for such answers only at the
+        # end of the messages, so behind a new message that call would not count as refused.
         return False
     return await is_open(transaction, stamp)
 
@@ -76,6 +82,7 @@ async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
     """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
     progress = await transaction.saga(stamp.saga).progress()
     if stamp.finishes:
+        # Whatever has happened to the second saga, a run from here belongs to the work of the first.
         return False
     if progress is None:
         return True
@@ -109,11 +116,13 @@ async def catch_up(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRep
     for saga_id in without_repeats(*stamp.unresolved, *just_unresolved):
         with suppress(SagaNotFound):
             report = await _current_report(transaction, saga_id)
+            # A saga that waits for a person is in both lists: its rollback has ended, and may still change.
             if report.state not in UNFINISHED:
                 news[report.id] = report
             if report.state in UNFINISHED or await awaits_decision(client, saga_id):
                 unresolved.append(saga_id)
 
+    # A saga without steps has nothing that could be revoked.
     just_committed = [report.id for report in news.values() if report.steps and report.state in LASTING]
     committed = [*stamp.committed, *just_committed][-REMEMBERED:]
     if committed:
@@ -123,12 +132,13 @@ async def catch_up(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRep
                 unresolved.append(revoked.id)
 
     still_committed = tuple(saga_id for saga_id in committed if saga_id not in news or news[saga_id].state in LASTING)
+    # The approvals that a fork has required (``asks``) apply only until the thread's next message.
     stamp = stamp.model_copy(update={"committed": still_committed, "unresolved": tuple(unresolved), "asks": ()})
     return [report for report in news.values() if _needs_notice(report)], stamp
 
 
 def _needs_notice(report: SagaReport) -> bool:
-    """Whether a saga's end makes the messages of its run untrue."""
+    """Whether a saga has not done all that its run's messages say: it was rolled back, or kept unfinished."""
     return report.state is not SagaState.COMMITTED and not undid_nothing(report)
 
 
@@ -170,6 +180,8 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
     """
     stamp = origin.stamp
     await transaction.engine.client()
+    # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
+    # is so for an answer which is regenerated with a new idempotency key.
     if transaction.remote.started and (transaction.memo.entries or not await is_over(transaction, stamp)):
         raise CountermandError(
             "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
@@ -236,6 +248,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         return await _go_forward(transaction, origin, progress, ended)
 
     if stamp.finishes:
+        # The second saga has failed too. The run can't start over, since the first has passed its pivot.
         raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))
 
     if undid_nothing(report) or _precedes_calls(origin, progress):
@@ -251,10 +264,11 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
 
 
 def _may_have_changed(report: SagaReport) -> bool:
-    """Whether a run has to respect what an operator may have decided about a saga since that has ended."""
+    """Whether a saga's report must be read again, since an operator may have revoked or resolved it after its end."""
     if keeps_calls(report):
         return True
-    # After a restore, the run would repeat calls that the operator has accepted.
+    # A saga that was held after the restore of a backup stays stopped for its run, whatever an operator decides. A
+    # resumed run would repeat calls that the operator has accepted.
     was_restored = report.cause is not None and report.cause.kind is CauseKind.RESTORED
     return report.state is SagaState.NEEDS_ATTENTION and not was_restored
 
@@ -346,12 +360,14 @@ def _precedes_calls(origin: Origin, progress: Progress) -> bool:
         return False
     memo = CallMemo.of(progress)
     if memo.continues_kept:
+        # The run also has the calls of an earlier, kept saga. A run that starts over would not know of those.
         return False
     # A checkpoint also holds the results of the next superstep's finished tasks.
     last_known_step = origin.step + 1 + origin.edits
 
     def is_later(entry: Entry) -> bool:
         if not entry.position:
+            # A block has made this call outside the graph, so no run would make it again.
             return False
         outermost = entry.position[0]
         return outermost.graph == origin.stamp.run and outermost.step > last_known_step

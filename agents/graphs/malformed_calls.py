@@ -6,6 +6,8 @@ read again, strictly. If it is no JSON object, or the provider says that the ans
 answer loses its arguments, and a ``ToolNode`` asks the model to make the calls again.
 
 A broken stream may also deliver one call twice. Calls with the same id are one call.
+
+With ``in_subgraph=True``, a lookup considers every declared tool with a name, since a call's graph is not known here.
 """
 
 import json
@@ -90,6 +92,7 @@ class MalformedCalls:
                 scope = current_scope() or self._scope
                 scope.note_invalid(name, call_id, why)
             _reject(name, _AGAIN)
+        # Of a call that was delivered twice, the first copy runs, and the second is rejected.
         if call_id in self._made_once:
             _reject(name, "this call is a copy of another with the same id, and was not run")
         if call_id in self._doubled:
@@ -107,6 +110,7 @@ class MalformedCalls:
     def _disarm(self, answer: AIMessage, why: str) -> list[tuple[str, object]]:
         """Remove the arguments of an answer's calls. Each gets an id of its own, so that it can be refused."""
         self._incomplete += answer.tool_calls
+        # An invalid call becomes a valid one, so that a tool node answers it. That takes an id and a name.
         answerable = [call for call in answer.invalid_tool_calls if call["id"] and call["name"]]
         calls = [*answer.tool_calls, *answerable]
         answer.invalid_tool_calls = []
@@ -163,6 +167,7 @@ def _merged(chunks: Sequence[AIMessageChunk]) -> AIMessageChunk:
 def _guessed_texts(answer: AIMessage, chunks: Sequence[AIMessageChunk]) -> list[str]:
     """The arguments of an answer's valid calls as their provider has sent them, where its client shows that."""
     sent = [(chunk["id"], chunk["args"]) for chunk in _merged(chunks).tool_call_chunks] if chunks else []
+    # Clients of OpenAI's format may also keep the raw calls there, which is the only source without a stream.
     for raw in cast("list[Any]", answer.additional_kwargs.get("tool_calls") or []):
         match raw:
             case {"id": call_id, "function": {"arguments": str(text)}}:

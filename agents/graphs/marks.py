@@ -58,11 +58,12 @@ class Marks:
         """Note the newest mark. Call this before the thread is read, which then has all that the mark stands for."""
         newest = await self._newest(caller)
         self.has_sagas = newest is not None
+        # The first mark may be written during the run, and does not mean that another run has ended.
         self._at_begin = newest or _FIRST
         self._writer = None if self.has_sagas else caller
 
     def run_continues(self) -> None:
-        """Note that the run continues one which has not ended, and so has not looked for the runs before this one."""
+        """Note that the run continues an unfinished one. That has not compared marks, so older marks count too."""
         self._at_begin = None
 
     async def saga_begins(self, caller: Caller) -> None:
@@ -89,6 +90,7 @@ class Marks:
         try:
             if self._writing is not None:
                 await self._writing
+            # The newest mark is the same as when the run began, or the thread has none at all.
             self.was_alone = await self._newest(caller) in {None, self._at_begin}
             if leaves_mark:
                 saver = self._thread.saver

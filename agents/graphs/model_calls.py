@@ -3,6 +3,9 @@
 Before the call, a budget or a rate limit may make it wait. After the call, its answer is checked for incomplete tool
 calls (``malformed_calls.py``), and its digests are queued for the audit log. Those travel with the run's next request
 to its saga, so a model call without a budget makes no round trip.
+
+A *decision* is the audit log's entry for one model call. The tool lookups here pass ``in_subgraph=True``, which
+considers every declared tool with a name: these callbacks don't know in which graph a model runs.
 """
 
 from collections.abc import Callable, Sequence
@@ -214,6 +217,7 @@ async def _admit(transaction: Transaction, agent: str | None, caller: Caller) ->
     await engine.client()
     if engine.model_rate is not None:
         start = transaction.remote.start
+        # Only a served run has an ``agent``, and of those only a chat's has a ``session``.
         is_line_of_batch = start.agent and not start.session
         await engine.model_rate.wait("swarms" if is_line_of_batch else "chats")
 
@@ -228,7 +232,7 @@ async def _wait_for_budgets(transaction: Transaction, request: ModelRequest, cal
             if not transaction.is_finished:
                 await remote.admit_model(request, transaction.decisions)
     except Exception as error:
-        # A graph may handle the error, and call another model.
+        # A graph may handle the error, and call another model. Its saga must not commit then.
         transaction.fail(error)
         raise
     transaction.check_open()

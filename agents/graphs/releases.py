@@ -1,4 +1,4 @@
-"""Lets a run continue after a release, or holds it.
+"""Lets a run continue after a *release*, that is a new version of the application's code, or holds the run back.
 
 Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
 to run, and end without an error, and without the hotel. Or the release removes ``book_flight``, so that nothing could
@@ -35,6 +35,8 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
             f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
             f"resumed: {KEEP_NODES}"
         )
+    # A tool that is not ``shared`` is declared only while its node runs, so no process has it at this point. A
+    # ``superseded`` call, such as a read, needs no undo. A call with a ``question`` has asked for an approval.
     counted = [call for call in memo.entries if call.shared and not call.superseded]
     begun = [call for call in counted if call.done or call.question is not None]
     called = [call.tool for call in begun]

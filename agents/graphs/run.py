@@ -10,6 +10,9 @@
     end      commits, rolls back or pauses the saga
 
 These coroutines run on the engine's loop. They use the checkpointer through a ``Caller``, in the user's own thread.
+
+A *delivery* is one run for a request with an idempotency key (deliveries.py). A *mark* tells other runs of a thread
+that it has a saga (marks.py). The *recorder* is set if runs are recorded, for later replays.
 """
 
 import time
@@ -64,7 +67,7 @@ class Run:
         # A dry run must neither continue nor end the sagas of its thread.
         is_dry_run = transaction.options.dry_run and not served
         self._thread = None if is_dry_run else Thread.of(start.graph, start.config)
-        # The session of a served run keeps track of its thread's sagas.
+        # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
         own_thread = None if served else self._thread
         if own_thread and not transaction.thread_id:
             transaction.thread_id = own_thread.id
@@ -74,18 +77,19 @@ class Run:
         if not owns and self._delivery.key not in {None, transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
 
+        # Calls are found by their run's name, so all runs of a turn share one. ``Joining`` renames a resumed run.
         name = served.name if served else uuid.uuid4().hex[:8]
         self._root = GraphRun((), name, resumable=bool(served or own_thread))
-        self._kept = KeptReads(self._thread, transaction, self._root) if self._thread else None
-        transaction.save_reads = self._kept.save if self._kept else None
+        self._kept_reads = KeptReads(self._thread, transaction, self._root) if self._thread else None
+        transaction.save_reads = self._kept_reads.save if self._kept_reads else None
 
         self.watcher = TaskWatcher(outer, options, self._root)
         self.scope = self.watcher.countermand_scope
         if served:
             self.watcher.endings.continues = served.continues
         self._joining: Joining | None = None
-        if own_thread and self._kept:
-            self._joining = Joining(own_thread, start, self.watcher, self._delivery, self._kept)
+        if own_thread and self._kept_reads:
+            self._joining = Joining(own_thread, start, self.watcher, self._delivery, self._kept_reads)
 
         self._handlers = model_handlers(self.scope, self.watcher.model_answered)
         self._recorder = transaction.recorder if owns else None
@@ -114,7 +118,12 @@ class Run:
     @property
     def must_save(self) -> bool:
         """Whether ``save`` has to run before the next chunk, since the reader may never ask for another."""
-        return self._must_pause or (self._kept is not None and self._kept.is_behind)
+        return self._must_pause or (self._kept_reads is not None and self._kept_reads.is_behind)
+
+    @property
+    def _is_repeat(self) -> bool:
+        """Whether the run, or the block around it, repeats a request or an answer that was delivered before."""
+        return self.transaction.first is not None
 
     @property
     def _must_pause(self) -> bool:
@@ -125,7 +134,7 @@ class Run:
         """Surround the yield of a chunk. If the stream's reader never asks for the next, the saga's lease runs out."""
         # A graph may have handled the error of a call, and would go on to call its model.
         self.transaction.check_open()
-        # The lease of a block's saga is the block's concern.
+        # Within a block, the lease is renewed in any case: the block will end its saga, whatever the reader does.
         self.transaction.remote.unattended_since = time.monotonic() if self.owns else None
         yield
         self.transaction.remote.unattended_since = None
@@ -138,31 +147,33 @@ class Run:
             await self._continue_served(transaction.served, caller)
 
         origin = await joining.read_origin(caller) if joining else None
+        # A block has looked up its key when it was entered.
         if self.owns:
             self.repeated = await self._delivery.first_result(origin, caller)
         if joining is None:
             return
 
-        if transaction.first is None:
+        if not self._is_repeat:
             await joining.join(origin, caller)
             await self._take_over(caller)
         elif origin is not None:
-            # A run in a repeated block ends no saga. Its checkpoints must still name the thread's sagas.
+            # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
+            # checkpoints must still name the thread's sagas.
             joining.stamp_checkpoints(origin.stamp)
 
     async def _continue_served(self, served: Served, caller: Caller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
         transaction = self.transaction
         thread = self._thread
-        if thread is None or self._kept is None:
+        if thread is None or self._kept_reads is None:
             return
         try:
             await check_release(thread, thread.config, transaction.memo, transaction.graph_tools, caller)
         except IncompatibleRelease:
-            # Like a run that has lost its worker, this one leaves the saga to another.
+            # Like a run that has lost its worker, this one leaves the saga to another, on a later release.
             served.is_lost = True
             raise
-        await self._kept.load_ids(caller)
+        await self._kept_reads.load_ids(caller)
         transaction.check_open()
 
     async def _take_over(self, caller: Caller) -> None:
@@ -174,7 +185,7 @@ class Run:
             self._resumes_pause = True
         elif transaction.needs_saga and not memo.finishes:
             # The memo has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
-            # those calls again.
+            # those calls again. If the run ``finishes`` a stopped saga, its stamp leads a later run to those calls.
             await self._begin_saga_if_needed(caller)
             await transaction.save()
 
@@ -185,11 +196,12 @@ class Run:
 
     async def save(self, caller: Caller) -> None:
         """Store what a later run has to know: what this one has read, and that the saga waits to be resumed."""
-        if self._kept:
-            await self._kept.save(caller)
+        if self._kept_reads:
+            await self._kept_reads.save(caller)
         if not self._must_pause:
             return
         await self._note_pause(caller)
+        # A block pauses its saga itself, when it ends.
         if self.owns:
             await self._mark_end(None, caller)
             await self.transaction.save(pause=True)
@@ -210,8 +222,9 @@ class Run:
             # The reader has left at the interrupt's chunk. By now another run may have resumed the saga.
             return None
 
-        if self._kept and self._kept.lacks_taint:
-            await self._kept.save(caller)
+        # Untrusted text concerns all later runs of the thread, whereas the ids that were read concern only this one.
+        if self._kept_reads and self._kept_reads.lacks_taint:
+            await self._kept_reads.save(caller)
         transaction.save_reads = None
         transaction.active_runs.discard(self)
         if self._has_paused:
@@ -246,6 +259,7 @@ class Run:
         """Tell the memo whether the graph has paused, failed or returned."""
         root = self._root
         has_stopped_at_interrupt = error is None and root.stopped
+        # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
         pauses = has_stopped_at_interrupt or is_pause(error) or isinstance(error, GraphDrained)
         if pauses:
             await self._pause_or_fail(caller)
@@ -277,7 +291,10 @@ class Run:
         self.transaction.memo.paused.append(self._root.name)
 
     async def _note_breakpoints(self, caller: Caller) -> None:
-        """Note the nodes before which subgraphs have stopped. After a release that renames one, LangGraph skips it."""
+        """Note the nodes before which subgraphs have stopped at a breakpoint, so that the commit waits for them.
+
+        Say a release renames such a node. LangGraph would skip it when the run is resumed, and report no error.
+        """
         thread = self._thread
         if thread is None:
             return
@@ -296,7 +313,7 @@ class Run:
         if not self.owns:
             # The block around the run may try it again.
             self.watcher.endings.graph_ended(self._root, failed=False)
-        if self.transaction.first is None:
+        if not self._is_repeat:
             await self._before_commit(caller)
 
     async def _before_commit(self, caller: Caller) -> None:
@@ -325,6 +342,7 @@ class Run:
 
     async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
         finished = await finish(self.transaction, error if is_failure(error) else None, caller)
+        # A run without a saga is not recorded, unless it has paused: its saga may begin once it is resumed.
         if finished.report or finished.paused:
             await self._save_recording()
         if finished.report is None:
@@ -333,13 +351,13 @@ class Run:
         caller.send(report_event(finished.report))
         was_cancelled = not isinstance(error, Exception | None)
         if finished.notice and (finished.has_only_flaw or was_cancelled):
-            # No error of ours tells the application.
+            # In these two cases the caller gets neither ``SagaRolledBack`` nor a notice, so only the log tells.
             logger.warning("saga %s: %s", finished.report.id, finished.notice)
         return finished
 
     async def _save_recording(self) -> None:
         transaction = self.transaction
-        if self._recorder is not None and transaction.first is None:
+        if self._recorder is not None and not self._is_repeat:
             # The engine has its checkpoints once it has connected.
             await transaction.engine.client()
             await self._recorder.save(transaction.engine.checkpoints, transaction.remote.id)

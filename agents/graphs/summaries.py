@@ -39,7 +39,7 @@ _Summarizer = SummarizationMiddleware[Any, Any]
 class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
     """LangChain's ``SummarizationMiddleware``, with the same arguments, for a wrapped agent.
 
-    A summary may omit or invent an effect, so each one ends with the ledger's list of the conversation's transactions.
+    A summary may omit or invent an effect, so each one ends with the conversation's transactions, as recorded.
     It also summarizes when the provider rejects a request as too long, and then repeats the request. If that is not
     enough, it cuts the long tool results in that request; the state keeps them whole.
 
@@ -123,6 +123,7 @@ def _with_cut_results(request: _Request) -> _Request:
 def _keeping_summary(response: ModelResponse[Any], request: _Request, sent: _Request) -> _Response:
     """Put the summary into the state, in place of the messages that it covers."""
     if sent is request:
+        # No summary was made.
         return response
     summary, *kept = sent.messages
     covered = {message.id for message in request.messages} - {message.id for message in kept}

@@ -10,6 +10,9 @@ watcher reads it from LangChain's callbacks. Those report a tree of *LangChain r
             node "model"          a task, at a position below that of "tools"
 
 A task that LangGraph retries or resumes keeps its id, and gets a new LangChain run. Each is an ``_Execution``.
+
+A task's *children* are its ``@task``s and subgraphs. An attempt is *left over* if it still runs although it, or a task
+around it, has failed or timed out. An *undeclared* tool has none of our decorators, and so runs outside the saga.
 """
 
 from collections.abc import Sequence
@@ -101,7 +104,8 @@ class TaskWatcher(GraphCallbackHandler):
     """Gives each task its position, and tells the memo which code has failed or runs again.
 
     Attributes:
-        countermand_scope: The scope of the run's calls.
+        countermand_scope: The scope of the run's calls. A graph with a thread of its own inherits only the callbacks,
+            so its tools look for a handler with an attribute of this name.
         root: The run of the outermost graph.
         output: What that graph has returned.
         endings: Sees whether its agents finish.
@@ -109,6 +113,7 @@ class TaskWatcher(GraphCallbackHandler):
         renumbering: Set until the first task shows how many supersteps an update or a fork has inserted.
     """
 
+    # The callbacks run in the context of the code that they report, and their errors are not swallowed.
     run_inline = True
     raise_error = True
 
@@ -156,6 +161,7 @@ class TaskWatcher(GraphCallbackHandler):
             return
 
         metadata = metadata or {}
+        # ``Children`` learns from this with which name and input a subgraph starts.
         last_start.set(Start(kwargs.get("name") or "", inputs))
         task_id: str = metadata.get(TASK, "")
         outer = self._within.get(parent_run_id)
@@ -198,6 +204,7 @@ class TaskWatcher(GraphCallbackHandler):
                 self._note_pause(failed_task, error)
             return
 
+        # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
         if failed_task and isinstance(error, Exception):
             self._pause_for_question(failed_task)
         if is_failure(error):
@@ -301,9 +308,10 @@ class TaskWatcher(GraphCallbackHandler):
         if speaker:
             self.endings.model_answered(speaker, answer)
 
-        knows_something = self._memo.entries or self._memo.unfinished.stops
-        if knows_something and not self._transaction.remote.started:
-            # A pause would start the saga, to keep that knowledge. Only within a task can its principal be read.
+        has_calls_or_stops = self._memo.entries or self._memo.unfinished.stops
+        if has_calls_or_stops and not self._transaction.remote.started:
+            # A pause would start the saga, to keep those for the resumed run. The saga needs its principal then, which
+            # can be read only now, within a task.
             self._transaction.apply_options()
 
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
@@ -356,6 +364,7 @@ class TaskWatcher(GraphCallbackHandler):
         in_subgraph = execution.graph is not self.root
         declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
         sibling = Sibling(call["name"], call["id"], declared[0] if declared else None)
+        # A call that has ended in a paused superstep has no answer in the state yet. Only the memo knows of it.
         earlier = self._memo.call_in_superstep(execution.task.position, call["id"])
         if answer is not None:
             sibling.status = Status.FAILED if answer.status == "error" else Status.SUCCEEDED
@@ -413,6 +422,7 @@ class TaskWatcher(GraphCallbackHandler):
         self._memo.unfinished.task_started(position)
         self._memo.unfinished.take_up(speaker.agent, position)
 
+        # A nested wrapped graph passes its ``rollback`` option in the metadata, and a block in its scope.
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
@@ -443,7 +453,10 @@ class TaskWatcher(GraphCallbackHandler):
         self._memo.shift(graph.name, after=after, by=min(at_most, step - after - 1))
 
     def _find_counters(self) -> None:
-        """Let the running task's children be numbered. Only callbacks for code within a task see its counters."""
+        """Give ``Children`` the counters with which LangGraph numbers the running task's ``@task``s and subgraphs.
+
+        Only callbacks for code within a task see those counters, so each such callback looks for them.
+        """
         counters = Counters.of_running_task()
         if counters is None:
             return
@@ -455,12 +468,14 @@ class TaskWatcher(GraphCallbackHandler):
         outer = cast("_Execution", self._within[run_id])
         number = subgraph_number(task_id)
         if number is None:
+            # The graph was invoked with a thread of its own. LangGraph gives it no number, so it is counted here.
             if self._transaction.options.dry_run:
                 self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
             name = f"{DETACHED}{outer.detached}"
             outer.detached += 1
         else:
-            # LangGraph leaves the number out of the id of an error handler that it resumes.
+            # LangGraph leaves the number out of the id of an error handler that it resumes. So 0 may be wrong, and the
+            # outer task's counter decides.
             name = str(number or outer.children.number_of_running_subgraph())
         outer.children.subgraph_started(outer.children.number_of_running_subgraph(), has_memory=has_memory(task_id))
 
@@ -473,6 +488,7 @@ class TaskWatcher(GraphCallbackHandler):
         outer.task.show_messages(self._transaction)
         # If a tool or a runnable around the subgraph fails later, the subgraph's result is lost with it.
         outer.task.on_failure.append((run_id, partial(self._memo.set_failed, position, name, failed=True)))
+        # An earlier attempt may have failed under the same name.
         self._memo.set_failed(position, name, failed=False)
         self._memo.running_graphs.add((position, name))
         self._memo.graph_started(position, name, step)
@@ -488,7 +504,7 @@ class TaskWatcher(GraphCallbackHandler):
         """Note how a subgraph has ended. ``Run`` does that for the outermost graph, which has no ``outer`` task."""
         if outer is None:
             return
-        # The outer graph may get only a summary of what this one's tools have returned.
+        # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
         self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
         self._memo.running_graphs.discard((graph.parent, graph.name))
 
@@ -503,7 +519,8 @@ class TaskWatcher(GraphCallbackHandler):
         if error is None:
             self._memo.graph_returned(graph.parent, graph.name)
 
-        # The interrupt of a graph with its own thread does not pause the graph around it.
+        # An interrupted subgraph has not ended, since it is resumed with the run. But a graph with its own thread
+        # returns at its interrupt, and the outer graph continues without it. So that counts as a failure.
         is_left_paused = graph.stopped and has_own_thread
         if is_left_paused or not is_interrupted:
             self.endings.graph_ended(graph, failed=is_left_paused or is_failure(error))
@@ -548,7 +565,7 @@ class TaskWatcher(GraphCallbackHandler):
         position = execution.task.position
         if caller := self._caller_of(execution):
             caller.children.set_paused(cast("Child", position[-1].child))
-        # A handler need not run again: its node may succeed when the run is resumed.
+        # An error handler need not run again: its node may succeed when the run is resumed.
         is_handler = any(level.path.startswith(HANDLER) for level in position)
         if is_handler or execution.task.is_left_over or not execution.graph.resumable:
             return

@@ -7,6 +7,9 @@ metadata, and LangGraph copies that into every checkpoint. The next run, in any 
 
     checkpoint 7    written by a run    stamp: saga run-8f3a    the origin
     checkpoint 8    update_state()      no stamp of its own     one edit; the next run starts here
+
+A *notice* is a message that tells the thread's model what a rollback has undone. A *server* is one such as LangGraph's
+Agent Server, which gives each run a ``run_id``.
 """
 
 import uuid
@@ -176,6 +179,7 @@ class Thread:
     @classmethod
     def of(cls, graph: Graph, config: RunnableConfig) -> Self | None:
         """The thread of a run; None if it has no checkpointer."""
+        # False, unlike None, also declines a checkpointer that the config brings along.
         if graph.checkpointer is False:
             return None
         bound = (graph.config or {}).get("configurable", {})
@@ -225,11 +229,13 @@ class Thread:
             saved = await self.read(at, caller)
             if saved is None:
                 return None
-            if not edits:
+            is_first_read = not edits
+            if is_first_read:
                 self.start = saved.checkpoint["id"]
             if stamp := stamp_of(saved):
                 return self._origin(saved, stamp, edits)
             if saved.metadata.get("source") not in _EDITS:
+                # A graph that was not wrapped has written this checkpoint.
                 return None
             edits.append(saved)
             at = saved.parent_config
@@ -243,6 +249,7 @@ class Thread:
 
         for edit in edits:
             # A run from an older checkpoint begins with a copy of it, and may have paused before it wrote another.
+            # Only that copy then names the run's saga.
             if edit.metadata.get("source") == "fork" and (stamp_of_fork := edit.metadata.get(STAMP)):
                 stamp = _parsed(stamp_of_fork)
                 break
@@ -286,7 +293,8 @@ class Thread:
         if saved is None:
             return []
         missing = missing_nodes(graph, saved)
-        # Of the graphs that a function calls, LangGraph can only guess which one a checkpoint belongs to.
+        # Only graphs that are nodes themselves are checked. If a node's function calls graphs, LangGraph can only guess
+        # which one a checkpoint belongs to.
         subgraphs: dict[str, Graph] = {
             name: node.bound for name, node in graph.nodes.items() if isinstance(node.bound, Pregel)
         }
@@ -312,7 +320,10 @@ class Thread:
         return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
 
     async def tell(self, report: SagaReport, notice: str, caller: Caller, *, run_id: object) -> bool:
-        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already."""
+        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already.
+
+        ``run_id`` is explained in ``append``. If it is None, the saga's id takes its place, which no run has.
+        """
         if "messages" not in self.graph.channels:
             return True
         added = closing_messages(await self.messages(caller), report, notice)
@@ -375,6 +386,7 @@ class Thread:
         at = await update(at, [*kept, *added], WRITER)
         at = await update(at, None, END)
         if self.checkpoint_id:
+            # A run from the checkpoint that was named would fork before these messages.
             self.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
 
     async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> Sequence[object]:

@@ -121,6 +121,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             with bound(var_child_runnable_config, named):
                 yield name
         except (SagaFailed, SagaRolledBack, TemporalUnreachable, GraphBubbleUp):
+            # These are no failures of the model: they come from the saga, as over a budget, or are interrupts.
             raise
         except Exception as error:
             raise SagaFailed(_cause_of(error)) from error
@@ -131,6 +132,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         models: Models = Pack.models_of(scope.transaction.engine.tools) if isinstance(scope, CallScope) else {}
         provider, _, _ = name.partition(":")
         if provider in models:
+            # A pack's model belongs to one application, so it stays out of this cache, which knows only names.
             return resolve_model(name, models)
         # A script that has changed on disk is read again.
         version = (name, script_version(name))
@@ -154,7 +156,8 @@ def _count_call(messages: Sequence[AnyMessage]) -> int:
         return earlier + 1
     ends_with_summary = bool(messages) and is_notice(messages[-1], Notice.SUMMARY)
     if earlier or ends_with_summary:
-        # A summary may have replaced answers of this turn.
+        # The turn has begun before this call, and a summary may have replaced some of its answers. Otherwise this is
+        # the first call for a new message, and the count starts again.
         earlier = max(earlier, scope.transaction.model_calls)
     scope.transaction.model_calls = earlier + 1
     return earlier + 1
@@ -204,6 +207,7 @@ def _broke_off(response: _Response) -> bool:
 def _summaries(request: _Request) -> LedgerSummaryMiddleware:
     """The middleware that keeps a request within its model's window."""
     model = request.model
+    # For a model whose window is unknown, ``_MAX_TOKENS`` is in effect the limit.
     window = configured_window() or (model.profile or {}).get("max_input_tokens") or 2 * _MAX_TOKENS
     fixed = count_tokens_approximately([request.system_prompt or ""], tools=request.tools)
     # Where the instructions and tools fill the window, a summary before every request would gain nothing.

@@ -4,6 +4,9 @@
 
 Every way to run a graph leads through ``stream`` or ``astream``. So a subclass overrides these two, which are the sync
 and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
+
+A *scope* (``CallScope``) is what a tool looks up to find its transaction; each wrapped graph and each block adds one. A
+*notice* is the message that tells a conversation what a rollback has undone.
 """
 
 import asyncio
@@ -62,9 +65,10 @@ class Wrapping:
     """The arguments of ``wrap``.
 
     Attributes:
-        application: The ``Countermand`` that has wrapped the graph.
+        application: The ``Countermand`` that has wrapped the graph. None if it was wrapped only to be served.
         begin: Begins a transaction of that application.
-        entrance: Returns where new async runs wait. None if they were admitted before, as served runs are.
+        entrance: Returns where new async runs wait while their process is overloaded. None for served runs, whose sagas
+            exist already.
     """
 
     application: object
@@ -116,6 +120,7 @@ class _Wrapped:
     """The mixin that makes a graph's runs sagas. ``invoke`` is overridden only to attach the report to the result.
 
     LangGraph passes unknown options on to ``stream``, where ``_Stream`` takes ``_ended`` and ``_wrapping`` out again.
+    ``_ended`` is a list to which the stream adds the saga's outcome. ``_wrapping`` replaces the graph's for one run.
     """
 
     _wrapping: Wrapping
@@ -138,7 +143,8 @@ class _Wrapped:
         return stream.achunks(cast("Any", super()).astream)
 
     def astream_events(self, *given: object, **options: object) -> object:
-        # Its reader takes the result from ``on_chain_end``, which precedes a rollback. Only an error can correct that.
+        # Before v3, the reader takes the result from the event ``on_chain_end``, which precedes a rollback. Only an
+        # error can correct that result. The events of v3 are made of the chunks of ``astream``, which have the notice.
         if options.get("version") != "v3":
             options["_wrapping"] = replace(self._wrapping, on_rollback="raise")
         return cast("Any", super()).astream_events(*given, **options)
@@ -165,6 +171,7 @@ class _Stream:
         """Run the graph as a saga, and yield the chunks of ``stream``."""
         run = self._begin()
         if run is None:
+            # This graph is within another, whose run begins and ends the saga.
             yield from original(self._input, self._config, **self._options)
             return
 
@@ -188,6 +195,7 @@ class _Stream:
             error = raised
         except BaseException as stop:
             # The reader has left the stream, or the run was cancelled. No further chunk may be yielded.
+            # A stream that was left may be closed only after the application, whose engine then takes no more work.
             if run.transaction.engine.running:
                 SyncCaller(submit, partial(run.end, stop)).wait()
             raise
@@ -251,11 +259,11 @@ class _Stream:
         return self._opened_in or _open(current_scope(self._config))
 
     async def _wait_to_start(self) -> None:
-        """Wait at the entrance, unless the run may belong to an open saga: those go first."""
+        """Wait while the process is overloaded, unless the run may belong to an open saga: those go first."""
         wrapping = self._wrapping
         is_nested = self._outer_scope() or task_ids(self._config)
-        may_continue = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
-        if wrapping.entrance and not (is_nested or may_continue):
+        may_continue_saga = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
+        if wrapping.entrance and not (is_nested or may_continue_saga):
             await wrapping.entrance().enter()
 
     def _begin(self) -> Run | None:
@@ -275,12 +283,14 @@ class _Stream:
                 self._join_outer_graph(outer, options)
             return None
 
+        # Within a block, the run uses the block's transaction. Otherwise it begins one, and will end it.
         owns = outer is None
         if outer is None:
             outer = CallScope(self._wrapping.begin(options), options)
             if options.progress and "custom" in self._chunks.modes:
+                # With a set in place of None, the transaction reports each undo to the stream as it happens.
                 outer.transaction.shown_undos = set()
-        # A served run's checkpoints are its turn's, and no later turn continues from those of a dry run.
+        # A served dry run may write checkpoints: it has a thread of its own, which no conversation continues.
         is_served = owns and outer.transaction.served
         if outer.transaction.options.dry_run and not is_served:
             self._make_thread_read_only()
@@ -294,7 +304,7 @@ class _Stream:
         if options.check or options.may_end_early:
             option = "check" if options.check else "may_end_early"
             error = ValueError(f"{option}= is for the outermost graph, whose end commits")
-            # The outer graph may handle the error.
+            # The outer graph may swallow the error, and must not commit then.
             outer.transaction.fail(error)
             raise error
         self._config = self._with_scope(self._config, outer.nested(options))
@@ -313,6 +323,7 @@ class _Stream:
         added = {SCOPE: scope, CACHE: CacheWithoutSteps(cache, scope.transaction) if cache else cache}
         metadata = {**(config.get("metadata") or {})}
         if scope.may_continue:
+            # A ``rollback`` option says that refusals undo nothing. ``TaskWatcher`` reads that from a task's metadata.
             metadata[MAY_CONTINUE] = True
         return config | {"configurable": settings | added, "metadata": metadata}
 
@@ -362,6 +373,7 @@ class _Stream:
         report = finished.report
         if error is not None and finished.paused and report is not None:
             error.add_note(f"Saga {report.id} is still open, and waits for its run to be resumed.")
+        # Only a saga that has ended without a commit has a notice.
         if report is not None and finished.notice:
             yield from self._conclude_without_commit(run, finished, report, error)
         elif failure := error or finished.failure:
@@ -372,13 +384,15 @@ class _Stream:
     ) -> Iterator[object]:
         """Tell the caller that the saga has not committed: by its own error, by ``SagaRolledBack``, or by a notice."""
         own_error = None if isinstance(error, SagaRolledBack | SagaFailed) else error
-        # A caller may try again after its own error, so that error must not hide an effect that it does not expect.
+        # The graph's own error is raised only if all is undone, or kept as the ``rollback`` option says. A caller may
+        # try again after such an error, so effects that remain against its expectation raise ``SagaRolledBack``.
         if own_error is not None and report.state in {SagaState.COMPENSATED, SagaState.KEPT}:
             raise finished.note_on(own_error)
         if error is None and (undid_nothing(report) or finished.has_only_flaw):
-            # Nothing was undone, so the graph's own answer is still true.
+            # The run had no effect, or its effects were kept despite a gap in its work. So its answer is still true.
             return
 
+        # A graph that has raised has no output.
         state: Any = self._chunks.last_values if run.watcher.output is None else run.watcher.output
         messages = state.get("messages") if isinstance(state, dict) else None
         added = []
@@ -391,9 +405,11 @@ class _Stream:
         if own_error or self._wrapping.on_rollback == "raise" or lacks_notice:
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
+            # If ``error`` is one of ours, this one replaces it, and takes over its cause.
             cause = own_error or finished.failure or (error.__cause__ if error else None)
             raise finished.note_on(rolled_back) from cause
 
+        # Without a state, the notice is all that the caller gets.
         added = added or closing_messages([], report, finished.notice)
         yield from self._chunks.of_notice(added[-1])
         yield from self._chunks.of("updates", {WRITER: {"messages": added}})
@@ -416,7 +432,7 @@ class _Stream:
 
 
 def _open(scope: Scope | None) -> CallScope | None:
-    """Return a scope if its transaction still takes calls. A thread may have inherited one that has ended since."""
+    """Return a scope if its transaction still takes calls. A background job may have inherited one that has ended."""
     return scope if isinstance(scope, CallScope) and not scope.transaction.is_finished else None
 
 
@@ -473,6 +489,7 @@ class CacheWithoutSteps(BaseCache[object]):
     def _without_steps(self, pairs: _Pairs) -> _Pairs:
         if self._reads.is_tainted:
             return {}
+        # A key begins with its namespace, and a value with the task's writes, which may be a pause or a failure.
         return {key: value for key, value in pairs.items() if is_result(value[0]) and not self._made_steps(key[0])}
 
     def _made_steps(self, namespace: Namespace) -> bool:
@@ -482,5 +499,5 @@ class CacheWithoutSteps(BaseCache[object]):
             case (_, _, node):
                 return any(path.startswith(f"{node}[") for path in paths)
             case _:
-                # The functional API does not name its task here.
+                # The functional API does not name its task here, so any call of the run may be that task's.
                 return bool(paths)
