@@ -1,1 +1,1 @@
-"""Conversations: the session's workflow, its client, and the context that models receive."""
+"""Conversations: the session's workflow, its client, and the step from one context to the next."""

@@ -6,6 +6,9 @@ A turn can take days, so sending a message and getting its answer are separate s
     result = await chat.result(ticket)                    # any process that has the ticket can wait for it
 
 ``Editing`` replaces an earlier message, after undoing what that message and the later ones have done.
+
+A saga's *ledger* is its list of steps, as its report shows it. The *feed* is a stream in Redis that carries a model's
+words as they arrive.
 """
 
 import asyncio
@@ -219,6 +222,7 @@ class Chat:
             # The child is a ``SessionTurn``, which begins before its turn's workflow and ends after it.
             turn = int(child.workflow_id.removeprefix(f"{self.session}/m"))
             saga = await if_found(self.client.get_workflow_handle(turn_id_of(self.session, turn)).describe())
+            # Without a workflow, the turn is about to start.
             if saga is None or saga.status is WorkflowExecutionStatus.RUNNING:
                 return turn
         return None
@@ -258,6 +262,7 @@ class Chat:
             GraphTurn.run,
             turn,
             id=f"dry-run-{uuid.uuid4().hex[:12]}",
+            # Only the workers of the graph's application have its tools. A pack's graph has no queue of its own.
             task_queue=self.graph.task_queue or self.task_queue,
             search_attributes=owned_by(self.options, turn.principal),
         )
@@ -332,6 +337,7 @@ class Chat:
                 await asyncio.sleep(POLL_INTERVAL.total_seconds())
             except WorkflowFailureError as error:
                 why = as_one_line(str(error.cause))
+                # ``STOPPED`` is the reason with which the restore of a backup terminates a saga.
                 outcome = "a person has to resolve it" if why == STOPPED else "recovery undoes it"
                 raise TurnLost(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
 
@@ -472,6 +478,7 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
     if saga.state is SagaState.COMPENSATED:
         return _Saga(saga_id, is_open, effects=())
 
+    # A residual is an effect that a rollback has not removed, or of which that is not known.
     residual_steps = {residual.step_no for residual in saga.residuals}
     writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not Effect.READ]
     steps = [step for step in writes if step.no in residual_steps or step.in_effect]
@@ -483,6 +490,7 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
     effects: list[WithdrawnEffect] = []
     for step in steps:
         tool = tools.named(step.tool)
+        # An empty text means that the edit will leave this effect in place.
         undo = ""
         if can_be_undone and tool.effect is Effect.COMPENSABLE:
             undo = describe_undo(tool) or "undo"

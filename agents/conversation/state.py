@@ -38,6 +38,7 @@ class Edit(Frozen):
     Attributes:
         turn: The message that is replaced.
         newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
+        withdrawn: The first turn that is removed, and the effects that the client could not undo.
         context: The conversation before the replaced message; None if that was the first.
     """
 
@@ -82,6 +83,7 @@ class TurnTicket(Frozen):
     saga_id: str
     turn_id: str
     state: TurnState
+    # Whether the session had accepted this ``turn_id`` before, so that the message has started no new turn.
     is_repeat: bool = Field(default=False, exclude_if=lambda is_repeat: not is_repeat)
 
 
@@ -94,10 +96,12 @@ class SessionInput(Frozen):
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
     context: ContextRef | None = Field(default=None, description="The conversation so far; None before a turn.")
+    # The ``Say.turn_id`` of each turn, including the ``queued`` ones.
     turn_ids: tuple[str, ...] = ()
     contents: tuple[str, ...] = Field(default=(), description="The ``Say.content`` of each turn.")
     rolled_back: tuple[int, ...] = Field(default=(), description="The turns whose ids may be tried again.")
     kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
+    # The turns that have begun a saga which may have had effects. A summary of the conversation lists those sagas.
     turns_with_effects: tuple[int, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
     queued: tuple[Say, ...] = ()

@@ -6,6 +6,10 @@ neither its messages nor its answer::
     ChatSession    s        starts SessionTurn with a reference to the context, and gets the next reference
     SessionTurn    s/m3     reads the context, starts the turn, and writes the context that follows it
     GraphTurn      s/t3     runs the graph as a saga
+
+A *context* is one stored version of a conversation: its messages, and what the next turn has to know. A *reset* is
+Temporal's: an operator makes a workflow run again from an earlier point, while its children continue. A *settlement*
+is the notice of a rollback that has ended after its turn.
 """
 
 import asyncio
@@ -119,6 +123,7 @@ class SessionTurn:
         turn: TurnInput = await _in_store("open_turn", [request], TurnInput)
         result = await self._run_turn(turn, turn_id_of(request.session, request.turn))
         if result is None:
+            # Nothing tells what a terminated turn has done, so ``had_effects`` keeps its default.
             return TurnSummary(context=turn.context)
 
         if turn.refusal:
@@ -279,6 +284,7 @@ class ContextActivities:
             conversation = await self._cut_back(conversation, message.edit)
             if conversation is not None:
                 context = await self.store.write(conversation.as_context())
+        # A turn with a ``refusal`` is still started, because its client waits for that workflow's result.
         if conversation is None:
             return turn.model_copy(update={"refusal": EXPIRED})
         if text is None:
@@ -286,6 +292,7 @@ class ContextActivities:
 
         carried = conversation.carried
         continued = {
+            # ``model_copy`` skips the validator that masks secrets.
             "text": masked(text),
             "graph": _requiring_approval(request.graph, carried.asked_tools),
             "context": context,
@@ -300,6 +307,7 @@ class ContextActivities:
         """Add a turn to its conversation, and return the new context."""
         conversation = await self._read(turn.session or "", turn.principal.tenant, turn.context)
         if conversation is None:
+            # The context has expired during the turn. With the old reference, the next turn finds that out.
             return turn.context
         # Files are kept only if a model has answered. A file that its provider rejects would fail every later turn.
         has_model_answered = bool(result.usage)

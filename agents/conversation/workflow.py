@@ -8,6 +8,10 @@ every message goes through this workflow, which gives it a number and runs one t
     say(id=a)    a client's retry: it gets the ticket of turn 1 again, unless turn 1 was rolled back
 
 The session also keeps the conversation's *facts*: small named values that tools and MCP clients store.
+
+A *context* is one stored version of the conversation's messages; the session has only a reference to it. A saga is
+*open* between two turns if its graph has ``keep_open``. A *run* here is Temporal's: it ends when the workflow continues
+as new.
 """
 
 import asyncio
@@ -70,7 +74,7 @@ class _Accepted(NamedTuple):
 
 @workflow.defn(name="ChatSession")
 class ChatSession:
-    """Runs the turns of a conversation one at a time, in order. The conversation itself is in its checkpoints."""
+    """Runs the turns of a conversation one at a time, in order. Its messages are stored elsewhere."""
 
     @workflow.init
     def __init__(self, start: SessionInput) -> None:
@@ -131,11 +135,12 @@ class ChatSession:
             elif self._queue:
                 await self._run_turn(self._queue.popleft())
             else:
+                # Nothing is left to do, so the session was closed, or needs a new history.
                 return
 
     @workflow.signal(name="countermand.renew_history")
     def renew_history(self, _reason: str) -> None:
-        """Continue with a new history after the current turn, so that the session needs no old payload key."""
+        """Continue with a new history after the current turn, so that the old one's encryption key can be retired."""
         self._is_history_outdated = True
 
     @workflow.update(name="countermand.say")
@@ -167,6 +172,7 @@ class ChatSession:
 
         if message.edit and (problem := self.why_not_editable(message.edit)):
             raise ApplicationError(problem, type=NOT_EDITABLE)
+        # This worker lacks tools of the graph, and so could not undo their calls.
         if missing := set(self._start.graph.tools) - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
         if len(self._accepted) >= MAX_TURNS:
@@ -276,6 +282,7 @@ class ChatSession:
     def _state_of(self, turn: int) -> TurnState:
         if turn <= self._ended_turns:
             return TurnState.ENDED
+        # The next turn starts at once, unless the session was cancelled: then it never does.
         if turn == self._ended_turns + 1 and not self._cancelled:
             return TurnState.RUNNING
         return TurnState.QUEUED
@@ -338,9 +345,11 @@ class ChatSession:
         """Run a turn's ``SessionTurn``, and record how the turn has ended."""
         summary = await self._summary_of(request)
         if summary is None:
+            # The context stays as it was. By default, a summary has no ending, and assumes effects.
             summary = TurnSummary(context=self._context)
         self._context = summary.context
 
+        # Without ``keep_open``, no saga is ever open, and each turn begins one.
         begins_saga = self._open_since in {None, request.turn}
         if begins_saga and summary.had_effects:
             self._turns_with_effects.append(request.turn)

@@ -1,4 +1,8 @@
-"""``GraphHost``: the graphs that the workers of a process run, and the activity that runs them."""
+"""``GraphHost``: the graphs that the workers of a process run, and the activity that runs them.
+
+A *pack* is an installed set of tools, which may name a graph. The *plugin* is what adds Countermand to a Temporal
+worker; it has one ``GraphHost``.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
@@ -103,6 +107,7 @@ class GraphHost:
         """Return the runner of a graph. The first turn that needs the graph loads it and starts the runner."""
         workers = self._workers
         if workers is None:
+            # This error is not final, so the turn starts another run, on another worker.
             raise ApplicationError("the worker is stopping")
         async with workers.loading:
             if name not in self._added:

@@ -36,6 +36,7 @@ class Output:
         """Note a chunk, and return the words in it that are for the user."""
         if mode == "values":
             self._take_state(namespace, chunk)
+        # A subgraph's interrupt is reported again by the outermost graph.
         elif mode == "updates" and namespace == _OUTERMOST:
             self.interrupts += chunk.get("__interrupt__", ())
         elif mode == "messages" and namespace in self._in_conversation:

@@ -8,6 +8,9 @@ activity. A run continues from the checkpoint at which the previous one stopped:
     run 3    looks up the last checkpoint, gets the recorded result of book(hotel), and commits
 
 ``GraphRunner`` has what all runs of a graph share in a process. ``_Run`` is one run.
+
+An *undeclared* tool has none of our decorators. No saga records its result, so a later run would call it again. A turn
+without a ``session`` is a line of a batch, or a dry run.
 """
 
 import asyncio
@@ -82,7 +85,11 @@ class GraphRunner:
         loop: GraphLoop | None = None,
     ) -> None:
         self.graph = servable(graph, begin)
-        self.wrapping = replace(cast("Wrapping", wrapping_of(self.graph)), begin=begin, entrance=None)
+        as_wrapped = cast("Wrapping", wrapping_of(self.graph))
+        # A graph that was wrapped before keeps its options. But its transactions must use the engine of whoever serves
+        # it, which need not be the ``Countermand`` that has wrapped it. And its runs don't wait at the entrance, which
+        # holds back new sagas in an overloaded process: a turn's saga exists already.
+        self.wrapping = replace(as_wrapped, begin=begin, entrance=None)
         self.conversations = conversations
         self.feed = feed
         self.context = context
@@ -96,13 +103,17 @@ class GraphRunner:
     async def run(self, given: RunInput) -> RunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
         try:
+            # A client chooses the model's name, which may be the path of a script. It must not read just any file.
             self.context.copy().run(check_model_files, given.turn.model)
         except ModelUnavailable as error:
             raise ApplicationError(str(error), non_retryable=True) from error
         return await _Run(self, given).run()
 
     def store_for(self, tenant: str) -> BaseStore:
-        """The graph's store for long-term memory. A graph that was written for LangGraph's server has none."""
+        """The graph's store for long-term memory, or else one in memory for each tenant.
+
+        A graph that was written for LangGraph's server has no store, and expects to get one.
+        """
         if self.graph.store is not None:
             return self.graph.store
         return self._fallback_stores[tenant]
@@ -184,6 +195,7 @@ class _Run:
         self._served = Served(f"t{turn.turn}")
         self._transaction = self._begin()
         self._ahead = WriteAhead(self._transaction, self._served, self._is_current)
+        # Runs share the graph, but each has its own checkpointer, and its tenant's store.
         self._graph = copy(runner.graph)
         self._graph.store = runner.store_for(self._tenant)
         self._config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
@@ -200,7 +212,7 @@ class _Run:
         store = self._runner.checkpointer
         is_last_run = output.waits is None
         if is_last_run and self._turn.session is None and isinstance(store, SqlSaver):
-            # A batch line or a dry run has no next turn, so its thread can be erased.
+            # A batch line or a dry run has no next turn, so its thread can be erased. Only our checkpointer does that.
             await asyncio.to_thread(store.retire, self._thread)
 
         thread = ThreadState(
@@ -242,6 +254,7 @@ class _Run:
             # A check that has let the saga commit must not be repeated.
             options = replace(options, check=None)
 
+        # ``client`` is this run's number, by which the saga rejects the requests of earlier runs.
         start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
         transaction = wrapping.begin(options)
         transaction.remote = RemoteSaga(transaction.engine, self._saga.id, start)
@@ -301,6 +314,7 @@ class _Run:
 
     async def _messages_missing_from_thread(self) -> Sequence[AnyMessage]:
         """The messages since the thread's checkpoint: those of turns that were rolled back, and notices."""
+        # The conversation has had ``said`` messages, of which the checkpoint has seen ``thread.messages``.
         count = self._turn.said - self._turn.thread.messages
         if self._turn.context is None or count <= 0:
             return ()
@@ -316,8 +330,10 @@ class _Run:
             # The lost run has committed, but left no checkpoint. Starting over would repeat its work.
             return RunOutput()
         if self._may_skip_breakpoint():
+            # Without interrupts, this asks a person whether to continue past the breakpoint.
             return RunOutput(waits=waits_of([]))
-        if given.client > 1:
+        is_first_run_of_saga = given.client <= 1
+        if not is_first_run_of_saga:
             await self._load_progress()
 
         error = await self._stream(graph_input)
@@ -341,6 +357,7 @@ class _Run:
         """Load what earlier runs have stored in the saga, so that their calls are not made again."""
         memo = self._transaction.memo
         memo.load(await self._saga.query(GraphTurn.progress))
+        # This run resumes the paused one. Otherwise the saga would pause again at this run's end.
         memo.paused.clear()
         previous_run_was_lost = self._given.checkpoint is None
         if previous_run_was_lost:
@@ -355,6 +372,7 @@ class _Run:
             # A graph that interrupts itself has chosen to repeat that node, with any undeclared tools in it.
             await asyncio.to_thread(self._ahead.all_tasks_saved)
         else:
+            # Nothing is written. This call sends the saga what has changed, such as an undeclared tool that has run.
             await asyncio.to_thread(self._ahead.may_write)
         return RunOutput(waits=waits, seen=self._transaction.reads.state())
 
@@ -368,6 +386,8 @@ class _Run:
         def begin(_options: TransactionOptions) -> Transaction:
             return self._transaction
 
+        # The graph gets the transaction that is attached to the turn. It adds no notice of a rollback to its messages,
+        # since the turn writes its own.
         wrapping = replace(self._runner.wrapping, options=self._transaction.options, on_rollback="raise", begin=begin)
         # The overloads of ``astream`` don't know the argument ``_wrapping``.
         graph: Any = self._graph
@@ -404,6 +424,7 @@ class _Run:
         feed = self._runner.feed
         if not feed:
             return
+        # With ``keep_open``, the turn and its saga are two workflows, which ``relay`` names.
         turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
         appending = feed.for_tenant(self._tenant).append(
             self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}

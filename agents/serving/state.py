@@ -48,7 +48,8 @@ def servable(graph: Graph, begin: Begin) -> ChatGraph:
         )
     if wrapping_of(chat_graph):
         return chat_graph
-    # If ``graph`` is a wrapped entrypoint, the new graph around it gets the same options.
+    # If ``graph`` is a wrapped entrypoint, the new graph around it gets the same options. A graph that
+    # was never wrapped gets the default options, and belongs to no application.
     wrapping = wrapping_of(graph) or Wrapping(None, begin, TransactionOptions(), "raise")
     return wrap(chat_graph, wrapping)
 
@@ -121,6 +122,7 @@ def _start_of_answer(messages: Sequence[BaseMessage], message_id: str) -> int:
 
 
 def _without_artifact(message: AIMessage | ToolMessage) -> AnyMessage:
+    """Drop a tool's artifact. No model reads it, and it may be any object, of any size."""
     if isinstance(message, ToolMessage):
         return message.model_copy(update={"artifact": None})
     return message
@@ -149,6 +151,7 @@ def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
             continue
         value = well_formed_texts(to_jsonable_python(values[key], fallback=str, bytes_mode="base64"))
         fits = _size([shown, value]) <= _VALUES_BYTES
+        # A violation is what a payload can't hold, such as too deep a nesting.
         if fits and not violation(value):
             shown[key] = masked_json(value)
     return shown
@@ -195,6 +198,7 @@ def _as_messages(result: object) -> object:
 
 def _input_for(graph: Any) -> Callable[[MessagesState], object]:  # noqa: ANN401 - as above
     """Return a function that converts the state to what the entrypoint's first parameter is annotated with."""
+    # An entrypoint is a graph whose only node runs the decorated function.
     node = next(iter(graph.nodes.values())).bound
     function = node.func or node.afunc
     parameter = next(iter(inspect.signature(function).parameters))

@@ -8,6 +8,9 @@ the Plaza too. Or say a run that only seemed lost kept writing checkpoints: two 
 
 ``WriteAhead`` prevents both, by ordering tools and writes. ``RunSaver`` is the checkpointer that the graph gets. It
 asks ``WriteAhead`` before each write.
+
+An *undeclared* tool has none of our decorators. No saga records its result, so if its task ran again, so would the
+tool. A model's *decisions* are the audit entries of its calls.
 """
 
 import base64
@@ -127,6 +130,7 @@ class WriteAhead(BaseCallbackHandler):
             if metadata[DECLARED] != Effect.READ:
                 self._await_checkpoints()
         elif isinstance(scope, CallScope) and scope.note_undeclared(name):
+            # The tool may have an effect: it is neither listed in ``reads``, nor called by a declared tool.
             self._await_checkpoints()
             self._announce_undeclared(name, task_path=metadata.get(TASK, ""))
 
@@ -159,6 +163,7 @@ class WriteAhead(BaseCallbackHandler):
         """Note that no later run will repeat this task, so that its undeclared tools are no longer a risk."""
         with self._lock:
             undeclared = self._served.undeclared
+            # A path has the ids of its task and of all tasks around it, so this also covers the task's subgraphs.
             self._served.undeclared = {path: tool for path, tool in undeclared.items() if task_id not in path}
             # This sends the change to the saga.
             self.may_write()
@@ -291,6 +296,7 @@ class RunSaver(BlockingSaver):
         namespace = config["configurable"].get("checkpoint_ns", "")
         is_for_head = not namespace and not get_checkpoint_id(config)
         saved = self._read_head() if is_for_head else self._read(config)
+        # Also without a checkpoint, a read shows that this namespace will be stored, so that its tools have to wait.
         self._ahead.has_read(namespace, saved.checkpoint["id"] if saved else "")
         return saved
 
@@ -329,6 +335,7 @@ class RunSaver(BlockingSaver):
                 self.head = checkpoint["id"]
                 full_metadata = get_checkpoint_metadata(config, metadata)
                 self._last_written = _Written(checkpoint, full_metadata, parent_id=get_checkpoint_id(config))
+                # This checkpoint ends a superstep, so none of the tasks before it will run again.
                 self._ahead.all_tasks_saved()
             return saved
 

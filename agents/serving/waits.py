@@ -69,5 +69,6 @@ def _question_about(tool_name: str, args: JsonObject) -> Question:
     declared = namesakes.variants(tool_name)
     if len(declared) == 1:
         return Question(tool=describe(declared[0]), args=args)
+    # A description must have an effect and its functions, so these are placeholders.
     unknown = DescribedTool(options={"name": tool_name, "effect": "compensable"}, functions=("undo",), undo="unknown")
     return Question(tool=unknown, args=args)

@@ -68,7 +68,7 @@ class ThreadState(Frozen):
 
 
 InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == ThreadState())]
-"""Not serialised before the first turn."""
+"""A ``ThreadState`` as a field, which is left out of payloads while it is empty."""
 
 
 class Relay(Frozen):
@@ -82,8 +82,15 @@ class Relay(Frozen):
 class TurnInput(Frozen):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
-    ``session_state`` is what the policy remembers of earlier turns; ``said`` counts the conversation's messages, also
-    those that were dropped. ``refusal`` says why the turn can't be answered, if it can't.
+    Attributes:
+        session: The conversation's id; None for a line of a batch, and for a dry run.
+        context: Refers to the stored messages of the conversation so far; None before its first turn.
+        confirmed: Whether the user has confirmed the request in advance.
+        session_state: What the policy remembers of earlier turns.
+        said: How many messages the conversation has had, including those that were dropped.
+        relay: Set with ``keep_open``, where the turn and its saga are two workflows.
+        withdrawn: If the message is an edit, the turns that it replaces.
+        refusal: Why the turn can't be answered; empty if it can.
     """
 
     text: Masked
@@ -227,6 +234,7 @@ def _account_of_rollback(report: SagaReport) -> _Account:
     cause = _cause(report)
     left = _residuals(report)
     if only_watches(report):
+        # No effect is known to remain, but a request that got no answer may still reach its provider.
         return _Account(f"Rolling back: {cause}. Not final yet: {left}.")
     if report.state is SagaState.COMPENSATING:
         return _Account(f"Rolling back: {cause}. Still under way: {left}.")
@@ -236,6 +244,7 @@ def _account_of_rollback(report: SagaReport) -> _Account:
     if left:
         return _Account(f"Rolled back: {cause}. Not undone: {left}.")
 
+    # ``undo_no`` is a step's place in the order of the undos. A refused step had no effect to undo.
     undone = [step for step in report.steps if step.undo_no and step.outcome is not Outcome.REFUSED]
     if not undone:
         return _Account(f"Rolled back: {cause}.", "Nothing had been done.")
@@ -255,6 +264,7 @@ def _cause(report: SagaReport) -> str:
 
 
 def _residuals(report: SagaReport) -> str:
+    """The effects that the rollback has not removed, in words for a customer."""
     return "; ".join(residual.for_customer().message for residual in report.residuals)
 
 
@@ -283,6 +293,7 @@ def report_waits(saga: Executor) -> None:
 async def _report(saga: Executor, swarm_id: str) -> None:
     """Signal the beginning and the end of each wait. Of several pending steps, one is reported at a time."""
     while True:
+        # A saga that is ``stopping`` is about to roll back, and no longer waits for its pending steps.
         await workflow.wait_condition(lambda: bool(saga.pending) and not saga.stopping)
         # The step may have ended before this task got to run.
         if saga.pending:

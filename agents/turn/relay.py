@@ -65,7 +65,8 @@ class RelayedTurn:
         with suppress(FailureError):
             await _hand_over(request, relay)
             await self._await_answer(relay.saga)
-        if not self._answers or self._answers[-1] is None:
+        has_saga_ended = not self._answers or self._answers[-1] is None
+        if has_saga_ended:
             ended = await workflow.execute_activity(
                 result_of_turn,
                 relay.saga,
@@ -90,6 +91,7 @@ class RelayedTurn:
         reason = workflow.cancellation_reason()
         if reason is not None:
             await cancel_workflow(saga_id, reason)
+            # The answer is then the result of the cancelled saga.
             self._answers.append(None)
 
 

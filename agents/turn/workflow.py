@@ -8,6 +8,11 @@ own: a *run* of the graph, as an activity (``agents/serving/runner.py``). A run 
 - The run is lost with its worker. This workflow starts the next run, which continues from the last checkpoint.
 
 With ``keep_open``, one saga spans several turns. ``SagaTurns`` receives their messages and sends back their results.
+Each such turn is a ``RelayedTurn`` workflow, and its input has a ``relay``.
+
+From ``ApplicationSaga`` come ``_saga``, which executes the steps; ``_guard``, which applies the policy; ``_end``, the
+client's request to commit or roll back; and ``_gone``, the reason for which no client is expected any more. A turn is
+*held* while no worker has a release of the code that can continue its run.
 """
 
 import asyncio
@@ -147,6 +152,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
     """Return the options with which a turn's saga starts."""
     return OpenTransaction(
         lease=turn.graph.lease,
+        # A pack's graph is named by its import path, whose last part is the agent's name in the audit log.
         agent=turn.graph.name.rpartition(".")[2] or None,
         session=turn.session,
         policy=turn.graph.policy,
@@ -186,6 +192,7 @@ class GraphTurn(ApplicationSaga):
     @override
     async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
         report_waits(self._saga)
+        # This returns once the saga has committed or rolled back. It calls ``_wait_for_end``, which runs the turns.
         await self._keep_open()
         if self._running is not None:
             # A run that has asked for the saga's end is left to finish, because it still has to return its messages.
@@ -217,6 +224,7 @@ class GraphTurn(ApplicationSaga):
 
     async def _wait_for_next_message(self) -> None:
         """Send the result of the turn that has left the saga open, and prepare for the next turn."""
+        # The run has paused the saga for the time of ``keep_open``, which is now the lease's duration.
         result = self._result(open_until=workflow.now() + self._lease.duration)
         # A turn's result has only that turn's usage, messages and verdicts.
         self._models.usage = {}
@@ -229,6 +237,7 @@ class GraphTurn(ApplicationSaga):
         self._turns.admit()
         turn = self._turns.current
         self._lease.awaits_message = False
+        # As in ``transaction_of``: the files of a later message count as an untrusted read too.
         self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
         if turn.refusal:
             raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
@@ -248,6 +257,7 @@ class GraphTurn(ApplicationSaga):
                 output = await self._run_graph(run)
             except ActivityError as error:
                 if await self._held_for_release(error):
+                    # The run has not begun its graph, so the next gets the same input, and this counts as no loss.
                     continue
                 losses += 1
                 if losses == MAX_LOSSES or _is_final(error):
@@ -317,6 +327,7 @@ class GraphTurn(ApplicationSaga):
     async def _after_wait(self, run: RunInput, waits: Waits, checkpoint: str) -> RunInput:
         """Wait for what has stopped a run, and return the input of the run that continues from its checkpoint."""
         answers = await self._wait_for(waits)
+        # A run whose worker has exited waits for nothing, and no person has been asked.
         has_waited = waits != Waits()
         return run.model_copy(update={"checkpoint": checkpoint, "answers": answers, "has_waited": has_waited})
 
@@ -377,6 +388,7 @@ class GraphTurn(ApplicationSaga):
 
         (decision,) = decisions
         if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
+            # A plain interrupt has no value for "no", unlike a review. So a denial or an expiry ends the saga.
             self._end = EndRequest(commit=False, reason=f"the graph's question was not answered ({decision.answer})")
         # The person's answer is the reason given with the approval: JSON or plain text. No reason means "yes".
         try:
@@ -397,6 +409,7 @@ class GraphTurn(ApplicationSaga):
         is_open = open_until is not None
 
         messages = [*self._output.messages]
+        # A run that was refused before any effect has nothing to undo, so the graph's own answer is enough.
         is_answer_true = is_committed or is_open or (undid_nothing(report) and bool(messages))
         if not is_answer_true:
             messages.append(AIMessage(describe_rollback(report)))
@@ -475,6 +488,7 @@ class SagaTurns:
 
     def __init__(self, saga: Executor, first: TurnInput) -> None:
         self.current = first
+        # The newest turn that has arrived. It is not ``current`` until ``advance`` takes it up.
         self._latest = first
         self._saga = saga
         self._awaits_message = False
@@ -513,6 +527,7 @@ class SagaTurns:
         await self._answer(None)
 
     async def _answer(self, result: BaseModel | None) -> None:
+        # A message that has arrived just as the saga ended never became ``current``, but its turn waits for a signal.
         relay = self._latest.relay
         if relay is not None:
             await _signal(relay.turn, ANSWERED, result)
