@@ -188,7 +188,7 @@ class Endings:
     def tool_answered(self, name: str, call_id: str) -> None:
         """Note that a tool has returned the answer to a call."""
         if left := self._open.get((name, call_id)):
-            self._note_answered(left)
+            self._remember_as_tool(left)
         self._close((name, call_id))
 
     def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
@@ -269,9 +269,9 @@ class Endings:
         for left in self._open.copy().values():
             if left.call["id"] == answer.tool_call_id and answer.name in {None, left.call["name"]}:
                 left.progress = "failed" if answer.status == "error" else "made"
-                self._note_answered(left)
+                self._remember_as_tool(left)
 
-    def _note_answered(self, left: _OpenCall) -> None:
+    def _remember_as_tool(self, left: _OpenCall) -> None:
         """Note that a call was answered, so that its agent's later calls of that name expect an answer too."""
         if left.speaker is not None:
             self._answered_names.add((left.speaker.agent, left.call["name"]))
