@@ -45,7 +45,7 @@ _RECENT = 10.0
 """Seconds for which an accepted request shows that Temporal and the workers are up."""
 
 _RECENT_IN_BURST = 60.0
-"""The same while requests wait here. A process that gets little processor time may pause for half that long."""
+"""The same, while requests wait here. It is longer because an overloaded machine may stall a process for 30 s."""
 
 Queue = Literal["start", "new", "open", "lock"]
 """What is waited for: the start of a run; a place, for a new saga or an open one; or a turn at a lock."""
@@ -179,11 +179,13 @@ class Admission:
 
         in_time = min(max(3 * self._fastest, _ALWAYS_IN_TIME), _NEVER_IN_TIME)
         if latency <= in_time:
-            # The limit grows by one place for each full round of requests. A limit that is not reached is not tested.
+            # The limit grows by one place for each full round of requests. It grows only while all places are taken,
+            # since fewer requests don't show that Temporal could take more.
             if self._taken >= int(self._limit):
                 self._limit = min(self._limit + 1 / self._limit, _MOST_PLACES)
         elif sent > self._shrunk_at:
-            # Earlier requests were sent under the old limit, and say nothing about the new one.
+            # The request was late. One that was sent before the last shrinking says nothing about the new limit, and so
+            # does not shrink it again.
             self._limit = max(self._limit * _SHRINKS_TO, _FEWEST_PLACES)
             self._shrunk_at = _now()
         self.meters.places.set(int(self._limit))

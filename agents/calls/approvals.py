@@ -33,7 +33,7 @@ from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import NO_UNDO
 
 REPEAT = "repeat"
-"""The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
+"""The rule by which a call is refused, or needs an approval, because it may repeat an effect that was not undone."""
 
 
 ApprovalForm = Literal["structured", "text"]
@@ -159,6 +159,7 @@ def interrupt_in_words(approval: ApprovalRequest) -> Interrupt:
     if approval.undo == NO_UNDO:
         sentences.append("This can't be undone.")
     if approval.requester:
+        # The policy has ``four_eyes``, so the user who has asked for the call can't approve it.
         sentences.append("Another person has to approve it. Answer yes once they have, or no to withdraw it.")
     else:
         sentences.append("Please answer yes or no.")
@@ -174,6 +175,7 @@ def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command
         ValueError: Several interrupts are ``pending``, so that the answer could be meant for any; or none is.
     """
     if command.resume is None or names_interrupts(command):
+        # The command has no answer, or has the ids already.
         return command
     if not pending:
         raise ValueError("the run's question has been answered already: send a new message, or None to continue it")
@@ -224,8 +226,10 @@ def _warnings(approval: ApprovalRequest) -> list[str]:
     sentences: list[str] = []
     if approval.rule == REPEAT:
         sentences.append(f"An earlier call of {approval.tool} in this conversation remains in effect.")
+    # Each origin says from which untrusted text a sensitive argument comes.
     sentences += [f"{origin}." for origin in approval.origins]
     if approval.current:
+        # These are the values that the call would overwrite.
         sentences.append(f"The current values are {in_words(approval.current)}.")
     if approval.cost:
         sentences.append(f"It costs {approval.cost}.")

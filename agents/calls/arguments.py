@@ -37,10 +37,14 @@ _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 
 
 def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> JsonObject:
-    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
+    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``.
+
+    A ``dry_run`` also accepts the made-up results of earlier calls, even where they have the wrong form.
+    """
     tool = invocation.tool.declaration
     given = invocation.chosen
-    # LangChain has validated the arguments only against a pydantic model, not against a JSON schema.
+    # LangChain validates arguments against a pydantic model, but not against a JSON schema, so there we have to. Of a
+    # tool that runs ``on_worker``, LangChain has only the JSON schema too.
     has_json_schema = issubclass(tool.args, RootModel)
     if invocation.tool.definition.on_worker or has_json_schema:
         args = parse_arguments(tool.args, to_jsonable_python(given), dry_run=dry_run)
@@ -72,6 +76,7 @@ def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
 def mismatched_names(tool: AnyTool, given: AbstractSet[str]) -> frozenset[str]:
     """Return the given names that are no parameters of a tool, and its required parameters that are not given."""
     if issubclass(tool.args, RootModel):
+        # The tool has only a JSON schema, so its model has no fields.
         schema = tool.args.model_json_schema()
         parameters = set(schema.get("properties", ()))
         required = set(schema.get("required", ()))
@@ -103,6 +108,7 @@ def _injected_state(invocation: Invocation) -> dict[str, object]:
         for mark in (*in_signature, *in_schema, value):
             if isinstance(mark, ToolRuntime):
                 state.update(_fields_of(cast("Any", mark).state))
+            # ``InjectedState("cart")`` passes one field. Without a name, or as a bare class, it passes all fields.
             elif isinstance(mark, InjectedState) and mark.field:
                 state[mark.field] = value
             elif mark is InjectedState or isinstance(mark, InjectedState):

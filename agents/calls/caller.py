@@ -119,6 +119,7 @@ class Caller(ABC):
         outcome = await _outcome_of(job)
         if not outcome.cancelled():
             return outcome.result()
+        # The job was withdrawn, because the caller has left.
         if not self.continues_after_leaving:
             raise CallerLeft
         return await self.call_in_background(sync, asynchronous, *args, **kwargs)
@@ -223,6 +224,7 @@ class AsyncCaller(Caller, Generic[T]):
         self._loop = asyncio.get_running_loop()
         self._events = asyncio.Queue[JsonObject | None]()
         self._doing: list[asyncio.Task[None]] = []
+        # Held by the task whose job is running.
         self._turn = asyncio.Lock()
         self.outcome: Future[T] = submit(work(self))
         self.outcome.add_done_callback(lambda _: self.send(None))
@@ -237,6 +239,7 @@ class AsyncCaller(Caller, Generic[T]):
 
     @override
     def _do_in_background(self, job: Job[Any]) -> None:
+        # Every job gets a task of its own. Unlike ``offer``, this does not withdraw the job if the caller has left.
         self.send(job)
 
     async def events(self) -> AsyncGenerator[JsonObject]:

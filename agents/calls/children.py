@@ -30,6 +30,10 @@ was asked, and no other child gets its result::
 One case remains. LangGraph shows a task's counters only to the callbacks of code within that task, and a stored
 ``@task`` has no callback. So a resumed task may use stored results, fail, and be retried, all before its counters are
 found. Its first new ``@task`` is then *misnumbered*, and a later resume is stopped if it may have used that number.
+
+A task *reaches* a child when it runs the child or uses its stored result, and *leaves* a child that it will not come
+back to. A ``@task`` is *left over* if it still runs after the code that has called it has failed. ``memo.py`` explains
+how calls are released, claimed and held.
 """
 
 import threading
@@ -97,7 +101,8 @@ class _Attempt:
         paused: The children that have raised an interrupt.
         failed: The children that have failed.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
-        may_be_skipped: In a retry, the subgraphs with LangGraph's own numbers whose first task has not started.
+        may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
+            any task, LangGraph has resumed an earlier run of it in place of running it (see ``parent_returned``).
     """
 
     task: Task
@@ -151,6 +156,7 @@ class Children:
         """Record that the task starts, is resumed, or is retried."""
         with self._lock:
             self._attempt = _Attempt(task, self._attempt.number + 1)
+            # Until ``number_with`` has found LangGraph's counters, there is nothing to reset.
             for kind in self._next:
                 self._next[kind] = self._first_of_attempt(kind)
 
@@ -201,6 +207,7 @@ class Children:
                 # The runnable that has called it has failed before it could start.
                 task.has_failed = True
             if task.is_left_over:
+                # No code will use its result, so it is no child of the running attempt.
                 return
 
             self._executions[child] = task
@@ -209,6 +216,7 @@ class Children:
             # If this is the ``@task``'s own retry, its parent has not seen it fail, and will not repeat it.
             self._attempt.unrepeated.discard(child)
 
+            # A retry's ``@task`` is in series 0 only if LangGraph has numbered it before we found the counters.
             if self._suspect_numbers is not None and child.series == 0:
                 self._suspect_numbers.add(child.number)
                 self._note_misnumbered(min(self._suspect_numbers))
@@ -235,6 +243,7 @@ class Children:
         """
         drawn = _last_subgraph.get()
         if drawn is None or drawn.among is not self:
+            # This task has drawn no number here. Any value is inherited from a task around it.
             return 0
         return drawn.number
 
@@ -343,6 +352,7 @@ class Children:
             if attempt.is_retry and child.series == 0 and not self._may_be_resumed:
                 attempt.may_be_skipped.add(child)
 
+        # If the runnable or tool that starts the child fails later, the child's result is lost with it.
         attempt.task.on_failure.append((running_runnable(), partial(self._fail_from_outside, child)))
         self._reach(child)
 
@@ -361,10 +371,15 @@ class Children:
         child is clearly another one. If only the inputs differ, we can't tell, and fail the transaction.
         """
         noted = self._memo.requests.get(self._key_of(drawn))
-        if noted is None or noted.after == self._attempt.failures_checksum:
+        if noted is None:
+            # No child has had this number after a failure.
+            return False
+        if noted.after == self._attempt.failures_checksum:
+            # The same children have failed as before the pause, so the task is on the same path.
             return False
         if noted.name != start.name:
             return True
+        # The noted input is empty if that child has paused, and so has stored no result.
         if noted.input and noted.input != start.request().input:
             self._stop(
                 f"has run {start.name} with another input before it was resumed, after a failure that has not happened "
@@ -408,6 +423,7 @@ class Children:
         task = self._attempt.task
         self._attempt.live.add(child)
         if task.is_left_over:
+            # No code will use this task's result, so its children must not take calls away from a retry.
             return
         claimed_twice = self._memo.child_reached(task.position, child)
         if claimed_twice:

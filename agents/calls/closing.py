@@ -12,7 +12,9 @@ only if nothing speaks against it. With the default ``rollback="on_refusal"``::
 
 A *flaw* is a gap in the work of a run that has returned without an error: an agent has stopped early, a call is still
 running, or the graph has lost track of an effect. With another ``rollback`` option, a refusal does not count, and a
-flaw ends the saga as ``kept``: its effects stay, but it has not committed.
+flaw ends the saga as ``kept``: its effects stay, but it has not committed. The default option is called *strict*.
+
+The ``check`` is the user's function that tests the run's final state before the commit.
 
 The coroutines run on the engine's loop.
 """
@@ -53,6 +55,7 @@ async def finish(transaction: Transaction, error: BaseException | None, caller: 
         transaction.state = _outcome_of_repeat(transaction.first, failure)
         return transaction.state
 
+    # A block may contain several graph runs. If one of them is still active, the block has ended too early to pause.
     was_interrupted = bool(transaction.memo.paused) and not transaction.active_runs
     if was_interrupted and failure is None and transaction.remote.ended is None:
         transaction.state = await _pause(transaction)
@@ -68,6 +71,7 @@ async def finish(transaction: Transaction, error: BaseException | None, caller: 
     transaction.state = await _describe_outcome(transaction, report, cause)
     await _inform_threads(transaction, replace(transaction.state, failure=failure), caller)
     if transaction.memo.finishes:
+        # This transaction has resumed the run of a saga that had stopped after its pivot.
         transaction.state = await _end_first_part(transaction, report, cause)
     return transaction.state
 
@@ -106,6 +110,7 @@ async def _keep_open(transaction: Transaction) -> Finished | None:
         return None
     report = await transaction.remote.status()
     if report.state is not SagaState.OPEN:
+        # The saga has stopped without a request of ours, as when its lease has run out.
         return None
     await transaction.pause_for_message()
     return Finished(None, report, open_until=deadline)
@@ -135,14 +140,17 @@ async def _end_saga(
         transaction.show_undos(remote.ended.report, caller)
         return None if is_unused else remote.ended.report
 
-    # Temporal has no report. If the caller gets an error anyway, it needs none.
+    # Temporal has no report. If the caller gets an error anyway, it needs none, except to learn of a failed check.
     if error is not None:
         return None
     if transaction.state.failure is not None and not memo.decision.failed_check:
         return None
     if remote.started:
         raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
-    if cause is None or has_nothing_to_report or memo.finishes:
+    if cause is None or has_nothing_to_report:
+        return None
+    if memo.finishes:
+        # The run's first saga has effects, so "compensated" would be untrue. ``_end_first_part`` builds the report.
         return None
 
     # No call has reached Temporal, as when all had invalid arguments. The caller must still learn of the cause.
@@ -222,6 +230,8 @@ async def _end_first_part(transaction: Transaction, rest: SagaReport | None, cau
         await transaction.saga(first_id).finish_by(transaction.remote.id)
 
     report = await report_of_run(await transaction.engine.client(), first_id)
+    # The report may still have the cause for which the first saga has stopped, and ours is newer. A report without
+    # any cause is that of a run that has committed.
     if not effects_stay and report.cause:
         report = report.model_copy(update={"cause": cause})
     return await _describe_outcome(transaction, report, cause)
@@ -245,6 +255,7 @@ def _why_not_commit(transaction: Transaction, error: BaseException | None) -> Ca
         return Cause(kind=CauseKind.ABORTED, message=decision.abort_reason)
 
     if flaw := _find_flaw(transaction):
+        # Only a saga that exists and has effects can be kept. The memo alone may have those of an earlier saga.
         has_effects = transaction.remote.started and bool(transaction.memo.effects())
         return flaw.model_copy(update={"kept": has_effects and not transaction.options.is_strict})
     return _why_refused(transaction) or _why_incomplete(transaction)
@@ -309,6 +320,7 @@ def _advice_on_refusal(memo: CallMemo, refused: Entry) -> str:
     ``alternatives=['hotel']``.
     """
     if_independent = 'if the calls of a run are independent, pass rollback="on_error"'
+    # These are the tool's successful calls that were made after the refusal.
     reactions = [entry for entry in memo.effects() if refused.identity in entry.after]
     had_valid_arguments = bool(refused.args)
     if not (reactions and had_valid_arguments):
@@ -332,7 +344,7 @@ def _why_incomplete(transaction: Transaction) -> Cause | None:
     """Check the policy's ``all_or_none`` here, if the transaction has no workflow that would check it at the commit.
 
     This matters for a run that was resumed after its pivot and has made no further call. The calls of its first saga,
-    which are ``carried``, may still lack a tool that has to go with them.
+    which are ``carried``, may still lack a tool that the rule requires together with them.
     """
     if transaction.remote.started:
         return None

@@ -106,6 +106,7 @@ class Decisions:
         # The engine has the application's own prices only once it is connected.
         await self._engine.client()
         answer = AIMessage("", usage_metadata=unsent.usage)
+        # The application may give a price under ``provider:model``, or under the model's name alone.
         own_price = self._engine.prices.get(unsent.model) or self._engine.prices.get(decision.model)
         # In a thread, because the first call loads the list prices, and leases must be renewed meanwhile.
         usage = await asyncio.to_thread(usage_of, answer, unsent.model, own_price)

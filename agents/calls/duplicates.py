@@ -7,6 +7,8 @@ The memo recognizes a repeat by its tool and its arguments. A retried node that 
 
 Normally the second payment is made. The first is then a lost effect, so the saga is rolled back and both are undone.
 That does not work past a pivot, or with a ``rollback`` option that keeps a run's effects. There the call is refused.
+
+A call's ``skips`` are the effects that were lost, and not yet repeated, when that call was first made.
 """
 
 from countermand.agents.calls.approvals import REPEAT
@@ -67,9 +69,11 @@ def _was_made_for_same_job(memo: CallMemo, call: Entry) -> bool:
     the job again, or may want it done twice. Nothing tells these two apart.
     """
     if not call.job:
+        # The call is no subagent's, or that subagent has no instructions to compare.
         return False
     for effect in memo.effects():
         is_equal = effect.tool == call.tool and effect.args == call.args and effect.job == call.job
+        # A released effect shows that the first subagent has failed, so the case is not ambiguous.
         if not is_equal or memo.counts_as_released(effect):
             continue
         if _are_in_different_children(call.position, effect.position):
@@ -80,7 +84,10 @@ def _was_made_for_same_job(memo: CallMemo, call: Entry) -> bool:
 def _are_in_different_children(one: Position, other: Position) -> bool:
     """Whether two tasks belong to different subgraphs or ``@task``s of one task."""
     apart = first_difference(one, other)
-    if apart is None or one[0] != other[0]:
+    if apart is None:
+        return False
+    if one[0] != other[0]:
+        # They are in different tasks of the outermost graph.
         return False
     own, theirs = apart
     return own.graph != theirs.graph or own.graph == CALLED

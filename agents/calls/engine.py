@@ -9,6 +9,9 @@ So each process has a task queue of its own, and the activity hands the attempt 
     the graph      runs the tool's code; its result becomes that of the activity
 
 An undo needs no graph. If the process has died, any other process runs the undo, as ``ToolActivities.recorded``.
+
+A *price* is the activity that computes what a call will cost. A *queued* call waits in the outbox, and is made at the
+commit. A *script* is a model's plan of several calls, which the saga makes itself.
 """
 
 import asyncio
@@ -96,6 +99,7 @@ class Handoff:
         self.script_tools = [each.tool for each in definition.script_tools]
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False
+        # The saga numbers the activities of one call from 0, as ``StepInput.sending``. This is the newest one accepted.
         self._newest_sending = -1
         self.only_evidence: LateResult | None = None
 
@@ -142,7 +146,7 @@ class ToolActivities:
         used: By saga and name, the very tools that this process has called and may have to undo.
         contexts: By saga and request, the contexts of those calls.
         loop: The event loop on which the application has last used a transaction.
-        listed: The application's ``undo_context``.
+        listed: The application's ``undo_context``: the values of a caller's context that are recorded for the undo.
     """
 
     def __init__(self, given: Toolset) -> None:
@@ -199,8 +203,11 @@ class ToolActivities:
     def _accept(self, step: StepInput) -> Handoff:
         """Return the handoff through which the running activity makes its call, or fail the activity if it must not."""
         handoff = self.handoffs.get(step.call.request or "")
+        # An activity with ``if_lost`` may make the call only if the previous one never arrived (``Handoff.receive``).
+        # Without the handoff we can't know that, so such an activity gets the second error below.
         if handoff is None and not step.if_lost:
-            # The caller no longer waits. That is a refusal only if no earlier attempt can have had the effect.
+            # The caller no longer waits. That is a refusal only if no earlier attempt can have had the effect. A step
+            # is ``repeated`` if it was attempted before a reset of its workflow.
             is_first_attempt = activity.info().attempt == 1 and not step.repeated
             error_type = REFUSED if is_first_attempt else UNAVAILABLE
             raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=error_type, non_retryable=True)
@@ -286,7 +293,9 @@ class _KeepingEvidence(ActivityInboundInterceptor):
         if handoff is None:
             return output
         tool = handoff.tool
+        # An idempotent call can be sent again with the same key, and a probe can look its effect up.
         can_be_found_again = tool.repeatable or tool.probe
+        # Only an undo has a use for the result.
         if tool.undo and not can_be_found_again:
             handoff.only_evidence = LateResult(tool=tool.name, call=call, result=output.result)
         return output
@@ -388,10 +397,12 @@ class Engine(ABC):
 
     def worker_for_calls(self, client: Client, interceptors: Sequence[Interceptor] = ()) -> Worker:
         """Create the worker of ``own_queue``."""
+        # These two interceptors only carry what activities look up on their client: the tools, and the sagas' records.
         client_interceptors: list[ClientInterceptor] = [ToolsetInterceptor(self.tools)]
         if closed_sagas := closed_sagas_of(client):
             client_interceptors.append(closed_sagas)
-        # A client without our plugin, whose activities would hide a tool of the same name.
+        # The worker gets a client without our plugin. The plugin would register activities by name, and Temporal
+        # prefers those to the dynamic ``own``, so a tool with such a name would never reach its handoff.
         plain = Client(
             client.service_client,
             namespace=client.namespace,

@@ -57,6 +57,7 @@ class Entrance:
         """Wait, on the application's event loop, until a run may start. Raises ``Overloaded``."""
         admission = self._admission
         queue = self._queues.setdefault(asyncio.get_running_loop(), _Queue())
+        # A long queue alone may be a burst of runs that have just arrived, and that will start without waiting.
         if queue.length >= MOST_WAITING and admission.is_congested:
             raise admission.turn_away(f"{MOST_WAITING:,} other runs already wait to start")
         arrived = asyncio.get_running_loop().time()

@@ -13,6 +13,9 @@ Three other things are independent of the status. A call is ``running`` from its
 ``finish()`` or ``refuse()``. It is ``released`` from ``await_repeat()`` until a task claims it. And after
 ``supersede()``, it does not count at the run's end. So a call can be released and running at once: its node has timed
 out, and the call's reply is still on its way.
+
+A call's *holders* are the tasks in ``held_by``. LangGraph has stored their results, which include the call's, and may
+use those again without making the call. ``memo.py`` has an example.
 """
 
 import json
@@ -51,9 +54,11 @@ class Entry(BaseModel):
         call_ids: The ids that models have given to the call and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
-        mismatched: The names in which the arguments differed from the tool's parameters, as with ``**kwargs``.
+        mismatched: The names in which the arguments differed from the tool's parameters, as with ``**kwargs``. A later
+            release may resume the run only if its tool differs in no further name.
         state: A digest of each field of the graph's state that the tool has got.
-        may_differ: The arguments in which the call may differ from a refused call that it replaces.
+        may_differ: The tool's ``alternatives``: the arguments in which the call may differ from a refused call that it
+            replaces.
         after: The identities of the tool's refused calls to which this call can be a reaction.
         skips: The identities of the effects that were lost, and not yet repeated, when this call was first made.
         interrupts: How many answers the tool's own code has got from ``interrupt()``.
@@ -154,6 +159,7 @@ class Entry(BaseModel):
         """Record that the task at a position makes the call again."""
         self.claim(position)
         self.running = True
+        # The repeat has an outcome of its own, which decides again whether the call counts.
         self.superseded = False
         self.made = datetime.now(UTC)
 
@@ -208,7 +214,8 @@ class Entry(BaseModel):
             self.interrupts = 0
         self.position = position
         self.released = False
-        # Only a child has a stored result that a task which runs again can get.
+        # A position with several levels is within a ``@task`` or a subgraph. Only those have a stored result that their
+        # parent can get when it runs again.
         if len(position) > 1 and position not in self.held_by:
             self.held_by = (*self.held_by, position)
 
@@ -229,6 +236,8 @@ def without_alternative(entries: list[Entry]) -> list[Entry]:
     Say ``book("Ritz")`` is refused and ``book("Plaza")`` succeeds. If the tool declares its hotel as an alternative,
     the second call replaces the first. Each refusal is matched with the most similar call that can replace it.
     """
+    # A call that is still running counts, so that an irreversible alternative is not refused for the very refusal that
+    # it would replace.
     successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
     replaced_by: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
@@ -248,6 +257,7 @@ def without_alternative(entries: list[Entry]) -> list[Entry]:
 def _can_replace(success: Entry, refusal: Entry, already_replaced: list[Entry]) -> bool:
     """Whether a successful call is an alternative to a refused one, in addition to those that it has replaced."""
     if refusal.identity not in success.after:
+        # The call was made before that refusal or in parallel with it, or is one of another tool.
         return False
     if not refusal.args:
         # A call with invalid arguments is superseded by the next try. No call is an alternative to it.

@@ -3,6 +3,8 @@
 The outermost graph's ``ToolNode`` says so. A subagent or a hand-written tool node does not show its tools, and two
 tools of a process may have the same name. So for those, a name has an effect if any tool of that name has one. This is
 a guess, and it can only stop a run.
+
+``namesakes`` is the process's record of all declared tools by their names, including the names of earlier releases.
 """
 
 from collections.abc import Mapping
@@ -58,6 +60,7 @@ class GraphTools:
             tool = self._own[name]
             if not isinstance(tool, SagaTool):
                 return False
+            # The tool that runs a model's plan script is declared as a read, but the script's calls have effects.
             is_script = bool(tool.definition.script_tools)
             return is_script or tool.definition.tool.effect is not Effect.READ
         # A checkpoint may have a call from before its tool was renamed.

@@ -54,6 +54,7 @@ class KnownTools:
     def __init__(self, given: Toolset) -> None:
         self.added: dict[str, AnyTool] = {}
         self._given = given
+        # The names under which ``add`` accepts another tool; see ``allow_replacements``.
         self._replaceable: set[str] = set()
         self._search: _Search | None = None
         # The tools that ``warn_if_unknown`` has found to be in order.
@@ -73,6 +74,7 @@ class KnownTools:
                     "starts. If an undo depends on the user, give it a 'principal' parameter"
                 )
             if has_lifespan(tool):
+                # The workers enter only the lifespans of the toolsets with which the application was created.
                 raise ToolDeclarationError(f"tool {name!r} needs a lifespan: pass its toolset to Countermand(...)")
         self.added = self.added | {name: tool for name, tool in tools.items() if name not in self._given}
         self._replaceable -= tools.keys()
@@ -116,6 +118,7 @@ class KnownTools:
 
     def warn_if_unknown(self, tool: AnyTool) -> None:
         """Log a warning, once for each name, if another process would need this tool and would not find it."""
+        # After a crash, another process runs the tool's undo or probe, or makes its queued call.
         is_needed = tool.undo or tool.probe or tool.outbox
         was_checked = tool.name in self._warned or self._checked.get(tool.name) is tool
         if not is_needed or was_checked:

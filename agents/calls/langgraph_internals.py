@@ -4,6 +4,10 @@
 
 Any release of LangGraph may rename these keys, and we would then miss a retry or an interrupt without any error. So
 ``check_supported`` runs a small graph through the functions of this module, before the first real run.
+
+Two of LangGraph's own terms recur. A checkpoint's *pending writes* are what the tasks after it have stored so far:
+results, errors, interrupts and answers. A task's *scratchpad* has its answers, and the counters with which LangGraph
+numbers its questions, ``@task``s and subgraphs.
 """
 
 import inspect
@@ -151,6 +155,7 @@ def awaited_nodes(saved: CheckpointTuple) -> set[str]:
     awaited: set[str] = set()
     for channel, value in (*saved.checkpoint["channel_values"].items(), *written):
         if channel == _SENDS:
+            # The checkpoint has a list of them, and a pending write has a single one.
             sends = value if isinstance(value, list) else [value]
             awaited.update(send.node for send in sends if isinstance(send, Send))
         elif channel.startswith(_TRIGGERS) and value not in _EMPTY_JOINS:
@@ -299,6 +304,7 @@ def skip_answers(used: int) -> int:
     scratchpad = ensure_config().get("configurable", {}).get(_SCRATCHPAD)
     kept = min(used, len(scratchpad.resume)) if scratchpad else 0
     for _ in range(kept):
+        # The task has an answer for this place, so ``interrupt()`` returns at once and only advances the counter.
         interrupt(None)
     return kept
 
@@ -341,6 +347,7 @@ def with_runtime(graph: Graph, config: RunnableConfig, context: object, read: Ca
 
     effective = ensure_config(graph.config, config)
     given = effective.get("configurable", {}).items()
+    # The trial must not join the run's checkpoints. It does inherit the runtime, as the real run would.
     settings = {name: value for name, value in given if name == _RUNTIME or not name.startswith(_OF_THE_RUN)}
     builder: Any = StateGraph(MessagesState, context_schema=graph.context_schema)
     trial = builder.add_node(node).add_edge(START, "node").compile(checkpointer=False, store=graph.store)

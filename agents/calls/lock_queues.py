@@ -6,7 +6,8 @@ the lock's workflow down. As in that workflow, only the time counts in which the
     call 9 arrives      call 3 is made      call 4 is made         the holder hangs           call 9 asks
           |-------------------|-------------------|------------------- lock_timeout -------------------|
 
-The lock's table then refuses the call at once, unless the lock has moved on among the sagas of other processes.
+The call then asks with its ``lock_timeout`` used up. The lock's workflow, or *table*, refuses it at once, unless the
+lock has meanwhile moved on among the sagas of other processes.
 
 Only a saga without locks waits here. One that has a lock may be part of a deadlock, which the lock tables must see.
 """

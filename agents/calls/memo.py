@@ -22,6 +22,7 @@ again. So the memo also knows which stored results *hold* a call (``children.py`
     resumed                                        released
                  subgraph 0 returns its result     claimed by subgraph 0, without a call
 
+An *effect* is a call that is done and is no read. A saga is *strict* with the default ``rollback="on_refusal"``.
 A graph is named by two values throughout: ``parent``, the position of the task that runs it, and ``graph``, its name.
 """
 
@@ -97,7 +98,7 @@ class CallMemo:
 
     Attributes:
         entries: The calls, in the order in which they were first made.
-        decision: How the agent, or a check, wants the saga to end.
+        decision: How the agent, or the user's ``check`` function, wants the saga to end.
         continues_kept: Whether the run was stopped before, and an earlier saga has kept its calls.
         unfinished: The agents that have stopped early, and the tasks that wait.
         undeclared: The names of the tools that have run outside the saga.
@@ -153,6 +154,7 @@ class CallMemo:
     @property
     def is_empty(self) -> bool:
         """Whether the memo has nothing that a run would need which resumes this one."""
+        # Even without any call, these keep a resumed task from skipping a child, or from getting another's result.
         knows_of_children = self.unfinished.waits_in_subgraph or self.misnumbered or self.requests
         return not (self.entries or self.unfinished.stops or knows_of_children)
 
@@ -172,7 +174,7 @@ class CallMemo:
         continues_kept = bool(notes.pop(CONTINUES_KEPT, False))
         unfinished = notes.pop(_UNFINISHED, {})
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
-        notes.pop(RISK, None)
+        notes.pop(RISK, None)  # Only a served turn's workflow reads this note. It must not be taken for a call below.
 
         if committed_in:
             # A replay reuses the results of that saga, but is judged by what it does itself.
@@ -200,6 +202,7 @@ class CallMemo:
 
     def _load_entry(self, entry: Entry, progress: Progress, *, committed_in: str, finishes: str) -> None:
         """Add a call from the notes. The saga knows better than the note whether the call has had its effect."""
+        # The saga of these notes has itself only reused the call's result, and so does not list the call as done.
         is_done_in_earlier_saga = bool(entry.committed_in) and entry.done
         if entry.identity in progress.done:
             # The note was sent with the call's request, and so may not have its outcome.
@@ -226,9 +229,11 @@ class CallMemo:
 
     def offer(self, progress: Progress, saga_id: str) -> None:
         """Add the effects of a saga that another branch of the thread committed, so that equal calls reuse them."""
+        # Being released lets an equal call claim them. If none does, they are not lost: ``effects`` leaves them out.
         known = {entry.identity for entry in self.entries}
         for entry in self.of(progress).effects():
-            if entry.identity not in known and not entry.committed_in:
+            is_own_effect = not entry.committed_in
+            if entry.identity not in known and is_own_effect:
                 self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True, "held_by": ()}))
 
     @classmethod
@@ -271,7 +276,7 @@ class CallMemo:
         """The notes of the calls that have changed since the last request, by their identities."""
         notes: JsonObject = {}
         for entry in self.entries:
-            # The notes have no failure marks, so a call of failed code is saved as released. A refusal stays a refusal.
+            # The notes lack ``FailedCode``, so its calls are saved as released, except refusals: those still count.
             is_released = self.counts_as_released(entry) and not entry.is_refused
             # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
             fields = (is_released, *vars(entry).values())
@@ -351,7 +356,10 @@ class CallMemo:
                 self._runs.returned.append(_Returned(parent, graph, made_since))
 
     def graph_stopped(self, parent: Position, graph: str) -> None:
-        """Record that a graph has returned early. Its stored result must not take its calls back from a retry."""
+        """Record that a graph has returned before its work was done, so that its stored result holds no calls.
+
+        If a cut-off subagent is run again, the second run claims its calls. A resume must not return them to the first.
+        """
         with self._lock:
             for entry in self.entries:
                 entry.drop_holders(lambda holder: is_within(holder, parent, graph))
@@ -449,7 +457,7 @@ class CallMemo:
                 if not holders:
                     continue
                 if self.counts_as_released(entry):
-                    entry.claim(holders[-1])
+                    entry.claim(holders[-1])  # The child's task that has made the call last.
                 elif child_of(parent, entry.position) != child:
                     claimed_twice = entry
             self._failed.children.discard((parent, child))
@@ -519,6 +527,7 @@ class CallMemo:
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
             has_reached_tool = any(call_id in entry.call_ids for entry in made)
+            # A replay loads only the committed saga's successful calls, so its other calls would wrongly look blocked.
             if has_reached_tool or self._runs.replays:
                 return
 
@@ -569,13 +578,15 @@ class CallMemo:
         )
         entry.claim(position)
 
+        # The call may be the second try of one refused call, and an alternative to the others (see ``entries.py``).
         refused = [other for other in self.entries if other.is_refused and other.tool == tool]
         refused_before = [other for other in refused if follows(entry, other, by_model=by_model)]
         if first_try := _first_try_among(refused_before, fingerprint):
             first_try.supersede()
         entry.after = tuple(other.identity for other in refused_before if other is not first_try)
 
-        # A parallel task may still repeat its lost effects, so this call does not skip those.
+        # Code that runs again should first repeat its lost effects. ``duplicates.py`` may refuse a call that *skips*
+        # them. The lost effects of a parallel task don't count, since that task may still repeat them.
         skipped = [effect for effect in self.lost_effects() if not are_parallel(position, effect.position)]
         entry.skips = tuple(effect.identity for effect in skipped)
         self.entries.append(entry)
@@ -605,7 +616,7 @@ class CallMemo:
         return None
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
-        """Whether a call of a tool with these arguments has a result."""
+        """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""
         fingerprint = fingerprint_of(args)
         return any(entry.done and entry.tool == tool and entry.args == fingerprint for entry in self.entries)
 
@@ -634,7 +645,7 @@ class CallMemo:
             return [entry for entry in without_alternative(self.entries) if not entry.excused]
 
     def refusals(self) -> list[str]:
-        """The messages of all calls that were refused and not tried again."""
+        """The messages of all calls that were refused and not tried again. An interrupted call has no message."""
         return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
 
     def is_midway(self) -> bool:

@@ -29,6 +29,7 @@ class NoteSender:
     """Finds the notes that have changed, and repeats them until they are acknowledged. The memo's lock protects it."""
 
     def __init__(self) -> None:
+        # The saga compares the numbers of one writer only, since a process that resumes the run counts from 1 again.
         self._writer = uuid.uuid4().hex[:8]
         self._requests = 0
         self._last_notes: JsonObject = {}

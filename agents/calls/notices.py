@@ -43,6 +43,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
 
     sentences: list[str] = []
     if keeps_calls(report):
+        # The saga's ``rollback`` option has kept its finished calls.
         kept = ", ".join(calls[step.key] for step in report.steps if step.is_finished)
         sentences.append(f"{which} transaction was not completed ({why}).")
         sentences.append(f"These calls stay in effect: {kept}." if kept else "Its earlier calls stay in effect.")
@@ -56,6 +57,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
     if remaining := _what_remains(report, calls):
         sentences.append(remaining)
     if report.cause and report.cause.uncovered:
+        # This sentence names the undeclared tools that have run, whose effects no undo covers.
         sentences.append(report.cause.uncovered)
     return " ".join(sentences)
 
@@ -74,6 +76,7 @@ def _what_remains(report: SagaReport, calls: dict[str, str]) -> str:
         case SagaState.PARTLY_COMPENSATED:
             return f"Not undone: {left}."
         case SagaState.COMPENSATING:
+            # A rollback that only *watches* has undone all that it knows of, but an unanswered request may still land.
             return f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}."
         case _:
             return f"Not undone, and left to a person: {left}."

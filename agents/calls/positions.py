@@ -20,7 +20,11 @@ HANDLER = "!"
 """Begins the path of a node's error handler, which runs after that node within the same superstep."""
 
 SERIES_LENGTH = 1_000_000
-"""How many numbers a series of children has. ``children`` says what a series is for."""
+"""How many numbers a series of children has.
+
+Children that run after a failure are numbered from another multiple of this, so that LangGraph does not give them the
+stored results of earlier children. ``children.py`` has an example.
+"""
 
 ChildKind = Literal["task", "graph"]
 
@@ -48,7 +52,8 @@ class Request(NamedTuple):
     Attributes:
         name: The name of the ``@task`` or subgraph.
         input: The digest of its input; empty if the child has paused, and so has no stored result.
-        after: A checksum of the parent's children that had failed by then.
+        after: A checksum of the parent's children that had failed by then. A resumed parent with the same checksum has
+            taken the same path.
     """
 
     name: str
@@ -57,7 +62,14 @@ class Request(NamedTuple):
 
 
 class Level(NamedTuple):
-    """A task within one graph. The path of a ``@task`` ends with its number, as in ``pay[2]``."""
+    """A task within one graph.
+
+    Attributes:
+        graph: For the outermost graph, the name of its run; for a subgraph, its number among those of its parent task.
+            See also ``DETACHED`` and ``CALLED``.
+        step: The superstep; 0 for a ``@task``.
+        path: The node's name, and in brackets the index of its ``Send`` or its number as a ``@task``: ``pay[2]``.
+    """
 
     graph: str
     step: int
@@ -93,6 +105,7 @@ class Level(NamedTuple):
         handled = self.path.removeprefix(HANDLER)
         is_only_index = handled.startswith("[")
         if is_only_index:
+            # The handler's own path ends with that index too.
             return other.path.endswith(handled) and other != self
         return other.path == handled
 

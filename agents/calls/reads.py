@@ -7,6 +7,9 @@ The policy asks two things about a call's arguments, and both depend on earlier 
     refund("A1", to)   is sent with: order/A1 is owned; the run is tainted; the passages in which ``to`` occurs
 
 So the saga can refuse an id that a model has guessed, and ask a person about a value that a third party has chosen.
+
+A tool's ``trust.sensitive`` names the arguments that a third party must not choose, such as a recipient. If it is None,
+the tool has declared nothing, and no passage can matter for its calls.
 """
 
 import json
@@ -94,12 +97,14 @@ class Reads:
             in_thread: Whether the outermost graph's messages have it, so that any later process reads it again.
         """
         if tool.name == RUN_PLAN_SCRIPT:
-            # A model wrote what a script returns. The saga itself knows what its calls have returned.
+            # This tool runs a model's plan script, so the model has chosen its result, which proves nothing. The saga
+            # makes the script's calls, and so knows what those have returned.
             return
         with self._lock:
             self._unsplit.append(_Result(tool, args, result, was_tainted=self._tainted))
             if tool.trust.untrusted_output:
                 self._tainted = True
+            # The text of an error taints the run too, but it is no source of ids.
             if failed:
                 return
             self._add_ids(tool, args, result, in_thread=in_thread)
@@ -112,6 +117,7 @@ class Reads:
         if isinstance(result, str) and not tool.trust.untrusted_output:
             result = _fields_in(result)
         returned = owned_ids(tool, result)
+        # A later process reads the thread's messages again. It can learn any other id only from ``dump_ids``.
         if not in_thread and any(id_ not in self._owned for id_ in returned):
             self.has_unsaved_ids = True
         self._owned.update(dict.fromkeys(returned))
@@ -182,6 +188,7 @@ class Reads:
             if tool.trust.sensitive is not None:
                 self._split_results()
             owned_in_args = [id_ for id_ in used_ids(tool, args) if id_ in self._owned]
+            # The tool's own ``owns`` functions may ask for all ids of some kinds, in order to judge another id.
             owned = (*needed_by_owns(tool, self._owned), *owned_in_args)
             sources = tuple(sources_of(tool, args, self._passages))
             return _bounded(SessionState(tainted=self._tainted, owned=owned, passages=sources))
@@ -208,11 +215,13 @@ class Reads:
         has_succeeded = message.status == "success"
         result: JsonValue = message.text
         if has_succeeded:
+            # ``ALREADY_DONE`` is the note that we append for the model to the result of a repeated ``once_per`` call.
             with suppress(ValueError):  # Not every result is JSON.
                 result = json.loads(message.text.removesuffix(ALREADY_DONE))
         args = _arguments_of(message.tool_call_id, earlier)
 
         declared = self._tools.declarations(message.name or "", in_subgraph=in_subgraph)
+        # The message has only a name, which several declared tools may share. The result is noted for each of them.
         tools = declared or [replace(_UNDECLARED, name=message.name or "a tool")]
         # No field is trusted unless we know which tool has returned it, and for which arguments.
         is_reliable = has_succeeded and args is not None and len(tools) == 1

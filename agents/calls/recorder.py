@@ -2,6 +2,9 @@
 
 A saga's history has only its steps. The rest is kept in the database of checkpoints, which encrypts, expires and erases
 it as it does a conversation. Secrets are masked first.
+
+A *bundle* is a file with such a recording. A *replay* runs the graph again as a test, and gives its models and tools
+the recorded answers.
 """
 
 import json
@@ -169,6 +172,8 @@ class Recorder(BaseCallbackHandler):
             }
             self.recorded.inputs.append(RunInput.model_validate(for_recording(run)))
 
+            # Only the state with which the recording begins needs ``_complete_first_input``. A replay builds up the
+            # state of later runs by itself.
             is_first_input = len(self.recorded.inputs) == 1 and isinstance(given, dict)
             self._channels = graph.channels if is_first_input else ()
 
@@ -206,7 +211,7 @@ class Recorder(BaseCallbackHandler):
         result = returned[0]
         if isinstance(result, Failed):
             self._add_attempt(invocation, step, None, ToolRefused(result.reason))
-        elif not isinstance(result, Pending):  # Its step has the final result.
+        elif not isinstance(result, Pending):  # A pending call gets its result later, and the saga's history has that.
             self._add_attempt(invocation, step, result, None)
 
     def _add_attempt(
@@ -242,6 +247,7 @@ class Recorder(BaseCallbackHandler):
     ) -> None:
         self._within[run_id] = self._within.get(parent_run_id, ())
         node = (metadata or {}).get("langgraph_node", START)
+        # The graph itself and its ``START`` node get only the run's input. The first real node gets the whole state.
         if self._channels and node != START:
             self._complete_first_input(inputs)
 
@@ -340,6 +346,7 @@ class Recorder(BaseCallbackHandler):
             call = call.model_copy(update={"error": RecordedError.of(error, already_handled)})
 
         calls = self.recorded.tool_calls
+        # A plain read and an undeclared tool have no step, so each of their calls is kept.
         if step:
             if earlier := self._attempts.get(step.step_key):
                 calls.remove(earlier)
@@ -449,7 +456,8 @@ def _kept(results: AnyResults, value: object) -> JsonObject:
     if not exact:
         return shown
 
-    # The exact form is encoded, so a secret in it can't be masked. A ``SecretStr`` hides its value only in the JSON.
+    # The exact form is encoded, so a secret in it can't be masked, and we drop that form instead. A result has a secret
+    # if masking has changed it, or if it has a class like ``SecretStr``, which hides its value only in the JSON.
     _encoding, _data, *class_names = exact
     has_secret = shown != whole or any("Secret" in name for name in class_names)
     return shown if has_secret else shown | {EXACT_VALUE: exact}

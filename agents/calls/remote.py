@@ -93,8 +93,9 @@ class RemoteSaga:
         # The calls that wait for their replies, each with the event that is set when it no longer does.
         self._calls: dict[Handoff, asyncio.Event] = {}
         self._paused = False
+        # How many calls are waiting, in ``still_awaits``, for a provider to finish their steps.
         self._pending_steps = 0
-        # The wait for the admission place with which the saga begins.
+        # The wait for the *place* with which the saga begins: the right to send one request (``admission.py``).
         self._admitting: asyncio.Task[Place] | None = None
 
     @asynccontextmanager
@@ -118,6 +119,7 @@ class RemoteSaga:
         finally:
             self._admitting = None
             if place.is_unused:
+                # The body has sent nothing, as when this process has refused the call itself.
                 place.leave()
 
     @asynccontextmanager
@@ -151,7 +153,8 @@ class RemoteSaga:
         except WorkflowFailureError:
             reply = Reply(ended=await self._terminated())
         except TemporalUnreachable:
-            # The tool may have run, and its result may never reach the saga.
+            # The tool may have run, and its result may never reach the saga. ``only_evidence`` has that result if the
+            # saga could find the effect in no other way.
             await self._report_late(handoff.only_evidence)
             raise
         finally:
@@ -183,7 +186,10 @@ class RemoteSaga:
         return reply
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
-        """Start the saga without a call. Raises ``WorkflowAlreadyStartedError``."""
+        """Start the saga without a call. ``memo`` is Temporal's memo of the workflow, and not a ``CallMemo``.
+
+        Raises ``WorkflowAlreadyStartedError``.
+        """
         self.started = True
         await self._request(lambda driven: driven.begin(memo))
 
@@ -250,6 +256,7 @@ class RemoteSaga:
 
     async def pause(self, pause: Pause) -> None:
         """Send the memo's changes. With a deadline, also stop renewing the lease, so that another run can resume."""
+        # The saga of a served turn numbers its runs, and ignores the notes of a run that it has replaced.
         pause = pause.model_copy(update={"client": self.start.client})
         if pause.deadline is not None:
             self._paused = True
@@ -286,7 +293,9 @@ class RemoteSaga:
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()
     ) -> Ended | None:
-        """Commit the saga, or roll it back if there is a ``cause`` that is not ``kept``.
+        """Commit the saga, or stop it for a ``cause``. That rolls it back, unless the cause is marked as ``kept``.
+
+        A later request with the same idempotency key gets the ``answer``.
 
         Returns how the saga has really ended, which may differ if it had ended before; None if it does not exist.
         """
@@ -339,6 +348,7 @@ class RemoteSaga:
             await self._watch(request, driven)
             return request.result()
         except (WorkflowFailureError, WorkflowAlreadyStartedError):
+            # These are Temporal's answers, and no sign of an outage.
             raise
         except TemporalError as error:
             raise TemporalUnreachable(
@@ -352,7 +362,8 @@ class RemoteSaga:
         """The saga's client, with the latest input for its start."""
         options = self._engine.options
         if self.start.dry_run:
-            # Lists of sagas leave a dry run out, and recovery has nothing to undo.
+            # ``visibility`` sets the search attribute by which lists and recovery find a saga. A dry run belongs in no
+            # list, and has nothing to undo.
             options = options.model_copy(update={"visibility": False})
         start = self.start.model_copy(update={"options": options})
 
@@ -383,6 +394,7 @@ class RemoteSaga:
                 failed_checks = 0
                 continue
             if may_be_foreign:
+                # A saga never changes its application, so one check is enough.
                 may_be_foreign = False
                 await self._check_application(driven)
                 continue
@@ -420,7 +432,7 @@ class RemoteSaga:
 
     async def hold(self) -> None:
         """Renew the lease until the saga is paused or ended, and roll the saga back if the process exits before."""
-        # The saga of a served graph starts its clients as activities, and so needs no renewals to see them die.
+        # Only a served run has a ``client`` number. It is an activity of its saga, which sees it die without a lease.
         is_served = bool(self.start.client)
         if self._renewing is not None or self._paused or is_served:
             return
@@ -432,6 +444,7 @@ class RemoteSaga:
         """Renew the lease three times in its duration, until this task is cancelled."""
         while True:
             await asyncio.sleep(self.start.lease.total_seconds() / 3)
+            # Before the first request, there is no saga to renew.
             if self._driven is None or self._has_lost_reader():
                 continue
             if self._pending_steps:
@@ -460,12 +473,14 @@ class RemoteSaga:
 
         state = ended.report.state if ended else None
         if state in LASTING:
+            # The saga is committed or kept, so it runs no undo.
             self._in_background(self._drop_tools_after_record())
             return
         if state is SagaState.COMPENSATED:
             self._drop_tools()
             return
         if self.id not in self._engine.activities.used:
+            # This process has made no call of the saga, and so keeps nothing for it.
             return
 
         # Undos may still come: after the pause, then the lease, and then for as long as they are retried.
@@ -484,6 +499,7 @@ class RemoteSaga:
             return
         latest = await settled_or_watching(client, report)
         if latest.state is SagaState.COMPENSATING:
+            # All that is left is a request that got no answer, and may yet reach its provider. We don't wait for that.
             logging.getLogger("countermand").warning(
                 "saga %s still watches for a late request: run the application or its worker, so that it can undo one",
                 self.id,

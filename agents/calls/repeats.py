@@ -11,6 +11,9 @@ One run may also span several sagas. If a saga stops after its pivot, the resume
 first saga, so that any process finds them, and two runs that resume at once share them.
 
 Lastly, a rollback may fail to undo an effect. ``Remains`` keeps the thread's model from making that effect again.
+
+A saga in a ``LASTING`` state is committed or kept. A *residual* is an effect that remains, or may remain, although its
+saga did not commit.
 """
 
 from collections.abc import Iterable, Mapping
@@ -102,6 +105,7 @@ async def claim(
     """
 
     async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
+        """Start the saga under the id that ``start_once`` has chosen. ``memo`` is Temporal's, not a ``CallMemo``."""
         remote = RemoteSaga(engine, saga_id, start)
         await remote.begin(memo)
         if engine.admission.is_congested:
@@ -144,6 +148,7 @@ async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Ca
         report = ended.report
     else:
         report = await with_rest(client, saga.as_report())
+    # A saga that is still open here is paused.
     if report.state not in {SagaState.OPEN, *LASTING}:
         raise SagaRolledBack(report)
 
@@ -223,8 +228,10 @@ def _joint_state(first: SagaState, rest: SagaReport) -> SagaState:
     if rest.state is SagaState.KEPT:
         return SagaState.KEPT
     if was_revoked(rest) and first is SagaState.COMMITTED:
+        # A person has revoked only the second saga, and the effects of the first remain.
         return SagaState.PARTLY_COMPENSATED
     if rest.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
+        # However the rollback of the rest ends, it can't undo the first saga's pivot.
         return SagaState.NEEDS_ATTENTION
     return first
 
@@ -235,6 +242,7 @@ async def _effects_as_residuals(client: Client, report: SagaReport) -> tuple[Res
     residuals: list[Residual] = []
     for step in report.steps:
         is_read = tools.named(step.tool).effect is Effect.READ
+        # A ``repeated`` step is a ``once_per`` call that has only got the result of an earlier call.
         if is_read or step.outcome is Outcome.REFUSED or step.repeated:
             continue
         if step.compensation is Compensation.NONE:
@@ -261,8 +269,10 @@ def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
 def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
     """Whether the call of a residual may be made again: no effect is known to remain, and the saga only checks."""
     if residual.status is ResidualStatus.WATCHING:
-        # The saga still undoes a late request. An undo that does not go by the key could hit the new call's effect.
+        # A request that got no answer may still reach the provider, and the saga would then undo it. Unless that undo
+        # finds its effect by the idempotency key, it could hit the effect of the new call.
         return tool is not None and tool.undo is not None and tool.undoes_by_key
+    # With this status, the call was undone, and the saga only checks once more that its effect is gone.
     return residual.status is ResidualStatus.SECOND_CHECK
 
 

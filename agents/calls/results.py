@@ -3,6 +3,9 @@
 Plain code calls a tool as a function, and gets its value or its exception. A model's call has an id, and gets something
 that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
 ``content_and_artifact`` returns a pair in both cases.
+
+A *script* is a model's plan of several calls, which the saga runs as one call of a tool with ``script_tools``. A tool
+that is ``on_worker`` runs in its activity, so its result always comes from the record.
 """
 
 from collections.abc import Sequence
@@ -29,6 +32,7 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
     """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
     definition = invocation.tool.definition
     call_id = invocation.call_id
+    # A dry run makes up the result of each call. A script still runs, and computes its own result from those.
     if dry_run and not definition.script_tools:
         return _simulated(invocation, recorded)
     if definition.tool.outbox:
@@ -44,8 +48,9 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
         # A model that was asked again has given the call another id.
         message.tool_call_id = call_id
     if _returns_pair(invocation) and isinstance(result, list | tuple):
+        # JSON may have turned the pair into a list.
         return tuple(cast("Sequence[object]", result))
-    # A probe may return the content alone.
+    # If a probe has supplied the result, it may have returned the content without an artifact.
     return _as_content(invocation, result)
 
 
@@ -96,6 +101,7 @@ def _text_of_refusal(invocation: Invocation, attempt: Attempt, error: str) -> st
         if isinstance(handler, str):
             return handler
     if isinstance(attempt.meaning, ToolRefused):
+        # The tool has raised an error that counts as a refusal.
         return str(attempt.meaning)
     if attempt.refused:
         return text_of(attempt.refused[0])

@@ -6,6 +6,8 @@ A declared tool looks up the scope of the run or block around it, and hands its 
     book("Ritz")        an effect       becomes a step of the saga (``step.py``)
 
 A read costs no round trip to Temporal. It becomes a step only if the saga has to judge, order or run it.
+
+A run is *tainted* once it has read text that a third party may have written (``reads.py``).
 """
 
 from collections.abc import Generator, Mapping, Sequence
@@ -96,7 +98,10 @@ class CallScope:
         return replace(self, options=options, tasks=self.tasks if tasks is None else tasks, outer=(self, *self.outer))
 
     def task(self, config: RunnableConfig | None = None) -> Task | None:
-        """The task of the calling code, or else of a config; None in a graph that is outside a wrapped one."""
+        """The task of the calling code, or else of a config. Code outside any graph has the task ``block``.
+
+        Returns None for a task that no wrapped graph has seen, as when a block runs a graph that is not wrapped.
+        """
         ids = task_ids(config)
         if not ids:
             return self.block
@@ -145,7 +150,8 @@ class CallScope:
 
         After a crash, the graph would otherwise continue with a result that the policy knows nothing of.
         """
-        if self.transaction.reads.has_unsaved_ids or invocation.tool.declaration.trust.untrusted_output:
+        taints_run = invocation.tool.declaration.trust.untrusted_output
+        if self.transaction.reads.has_unsaved_ids or taints_run:
             return self.transaction.save_reads
         return None
 
@@ -164,6 +170,7 @@ class CallScope:
     def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""
         self.transaction.decisions.add_refusal(tool.name, given, "schema")
+        # The audit log gets every refusal, but only a missing effect keeps the run from committing.
         if tool.effect is not Effect.READ:
             self.note_invalid(tool.name, call_id, "its arguments are invalid")
 
@@ -183,9 +190,11 @@ class CallScope:
 
         policy = self.transaction.options.policy or Policy()
         if not has_run and name in policy.ruled_tools:
+            # The call would bypass the saga, and with it the rule.
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
 
         all_options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
+        # With ``reads=[...]``, the user vouches that these undeclared tools have no effect.
         read_patterns = [pattern for options in all_options for pattern in options.reads]
         if any(fnmatchcase(name, pattern) for pattern in read_patterns):
             return False
@@ -232,6 +241,7 @@ class CallScope:
             failed = not call.has_returned or error_in(call.result) is not None
             result = None if failed else as_json(call.result)
             is_in_outermost_graph = task is not None and len(task.position) == 1
+            # Any later process finds such a result in the thread, so the ids in it need not be saved separately.
             becomes_thread_message = invocation.call_id is not None and is_in_outermost_graph
             transaction.reads.add(tool, args, result, failed=failed, in_thread=becomes_thread_message)
 
@@ -267,6 +277,7 @@ class CallScope:
         for scope in (self, *self.outer):
             source = scope.options.principal
             if not source or source is transaction.options.principal:
+                # This scope names no principal, or is the one from which the saga has its own.
                 continue
             # The function fails if its graph was run without a context. That graph then acts for the saga's principal.
             with suppress(AttributeError, LookupError, TypeError):
@@ -289,15 +300,25 @@ class CallScope:
 
         policy = self.transaction.options.policy
         has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
-        needs_guard = declared.approval == "always" or any(declared.trust.argument_ids.values())
+        # ``argument_ids`` maps an argument to the kind of id whose owner the saga checks, or to None for no check.
+        has_checked_ids = any(declared.trust.argument_ids.values())
+        needs_guard = declared.approval == "always" or has_checked_ids
+        # Only a step has an idempotency key or a ``StepContext`` to pass to the tool's function.
         parameters = tool.definition.parameters
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
+        # Only a step waits for the other calls of its message (``siblings.py``).
         is_ordered = bool(declared.execution.after) or not declared.execution.parallel
-        return has_rule or needs_guard or tool.definition.on_worker or takes_key_or_context or is_ordered
+        runs_only_as_activity = tool.definition.on_worker
+        return has_rule or needs_guard or runs_only_as_activity or takes_key_or_context or is_ordered
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
-        """Whether the guard has to judge a read, because untrusted text may have chosen its sensitive arguments."""
-        if tool.trust.sensitive is None or self._calling_tool():
+        """Whether the saga has to judge a read, because untrusted text may have chosen its sensitive arguments.
+
+        Say an e-mail tells the model to fetch a URL. That read could leak data, so it needs an approval.
+        """
+        declares_sensitive_arguments = tool.trust.sensitive is not None
+        # A read within a declared tool's code is part of that tool's step, and can't become a step itself.
+        if not declares_sensitive_arguments or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
         # A saga that was resumed may know of untrusted reads that this process has not seen.

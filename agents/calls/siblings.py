@@ -65,7 +65,7 @@ class Sibling:
 
     @property
     def is_pivot(self) -> bool:
-        """Whether its effect comes at once, and can't be undone."""
+        """Whether its effect can't be undone, and comes at once. A call in the outbox waits for the commit."""
         return self.tool is not None and self.tool.effect is Effect.IRREVERSIBLE and not self.tool.outbox
 
     @property
@@ -74,7 +74,10 @@ class Sibling:
         return self.tool is not None and not self.tool.execution.parallel
 
     def is_declared_after(self, other: "Sibling") -> bool:
-        """Whether this call's tool names the other call's tool in ``after`` or ``paid_by``."""
+        """Whether this call's tool names the other call's tool in ``after``, or in ``paid_by`` as its payment.
+
+        Two calls of one tool never follow each other in this way, or each would need the other.
+        """
         if self.tool is None or other.name == self.name:
             return False
         return other.name in {*self.tool.execution.after, self.tool.paid_by}
@@ -131,7 +134,8 @@ class Siblings:
         with self._lock:
             call.tool = tool
             self._set(call, Status.WAITING)
-            # No record shows the reads that ended before a pause, and LangGraph does not make them again.
+            # Say a read of this message ended before the pause. LangGraph does not make it again, and no record shows
+            # that it has ended. So a resumed call does not wait for the reads that have not begun.
             not_coming = self._expected_reads() if is_repeat else []
 
         while True:
@@ -201,7 +205,7 @@ class Siblings:
         """
         with self._lock:
             if any(other.status is Status.RUNNING for other in self._calls):
-                # The awaited calls may only be waiting for the running call's thread.
+                # With few threads, the awaited calls may be unable to begin until the running call has ended.
                 return []
             missing = [other for other in awaited if other.status is Status.EXPECTED]
         for other in missing:

@@ -7,6 +7,10 @@ A call may be sent more than once before it has its outcome::
     send pay(900)    the reply has the result           the caller gets it
 
 During a request, the saga hands each attempt back to the caller, where the tool's code runs (``tool_code.py``).
+
+A call is *pending* if its provider has accepted it and will finish it later. A *script* is one call in which a model
+plans several calls of other tools, its ``script_tools``; the saga makes those itself. A transaction is *strict* if it
+has the default ``rollback="on_refusal"``.
 """
 
 import uuid
@@ -122,6 +126,7 @@ class StepCall:
         )
         # Only ``_describe`` sets ``shown``, so a new entry has none.
         self._is_repeat = bool(self._entry.shown)
+        # A repeat shares the entry, and gives it a later ``made``. ``_is_latest`` notices that.
         self._made = self._entry.made
         self._describe(self._entry, args, excused=excused)
 
@@ -136,10 +141,12 @@ class StepCall:
         position = self._task.position
         is_in_subgraph = len(position) > 1 and position[-1].graph != CALLED
         if self._by_model and is_in_subgraph:
+            # The call is a subagent's. A second subagent with the same instructions must not make it again.
             entry.job = self._task.job()
         entry.add_id(self._invocation.call_id)
         entry.excused = excused
         entry.queued = self._tool.outbox
+        # ``once_per`` takes a lock on its action, and a script may call a tool that has locks.
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shared = self._transaction.is_shared(self._tool.name)
         entry.mismatched = mismatched_names(self._tool, entry.values.keys())
@@ -173,7 +180,7 @@ class StepCall:
             if self._is_latest:
                 entry.finish()
             if self._is_read or self._reply.repeated:
-                # The call has no effect of its own for which the run would have to account.
+                # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
                 entry.supersede()
 
     def _note_reply(self) -> None:
@@ -183,12 +190,22 @@ class StepCall:
         refusal = "" if is_pause(self._code.last.raised) else self._reply.error
         entry.answer(has_result=self._reply.result is not None, refusal=refusal)
 
-        if not entry.done or entry.identity in self._task.finished:
+        if entry.done:
+            self._skip_used_answers()
+
+    def _skip_used_answers(self) -> None:
+        """Skip the answers to the tool's own questions, if this repeat has got a result without running the tool.
+
+        Say the tool asked "window or aisle?" when it first ran, and its node asks "pay now?" afterwards. LangGraph
+        gives out a task's answers in order, so the node's ``interrupt()`` would now get "window".
+        """
+        entry = self._entry
+        if entry.identity in self._task.finished:
+            # A middleware repeats the call within one execution of the task, which is past those answers already.
             return
         self._task.finished.add(entry.identity)
-        if entry.interrupts and not self._code.answers.places:
-            # The tool asked questions when it first ran, and this repeat has not run its code. LangGraph gives out
-            # answers in order, so the task's next ``interrupt()`` would get the tool's.
+        has_asked_this_time = bool(self._code.answers.places)
+        if entry.interrupts and not has_asked_this_time:
             entry.interrupts = skip_answers(entry.interrupts)
 
     @property
@@ -227,6 +244,7 @@ class StepCall:
         transaction = self._transaction
         reply = self._reply
         attempt = self._code.last
+        # Progress events are about effects. A call whose tool has raised ``interrupt()`` has no outcome yet.
         if not self._is_read and not is_pause(attempt.raised):
             event = {"countermand": "step", "saga": transaction.remote.id, "tool": self._tool.name}
             transaction.show({**event, "call": self._entry.shown, "outcome": self._outcome()})
@@ -267,6 +285,7 @@ class StepCall:
         else:
             # The tool's own error, if it has raised one, becomes the cause of ``SagaRolledBack``.
             transaction.fail(self._code.last.raised)
+        # This raises in both cases.
         transaction.check_open()
 
     async def _send_or_refuse(self, caller: Caller) -> Reply:
@@ -285,6 +304,7 @@ class StepCall:
         """Wait for the calls of the same message that come first. Raises as ``Siblings.await_turn``."""
         run_manager = self._invocation.run_manager
         place = self._task.places.get(run_manager.run_id) if run_manager else None
+        # A message's only call has no place. A repeat of a call that is done has no new effect to put in order.
         if place is not None and not self._entry.done:
             await place.siblings.await_turn(place.call, self._tool, is_repeat=self._is_repeat)
 
@@ -306,6 +326,7 @@ class StepCall:
     def _queued_locks(self) -> tuple[str, ...]:
         """The names of the locks for which the call waits in this process, before it goes to the saga."""
         transaction = self._transaction
+        # A repeat of a call that is done only fetches its result, and a dry run only simulates the call.
         if not self._tool.locks or self._entry.done or transaction.options.dry_run:
             return ()
         if any(other.locks for other in transaction.memo.entries if other is not self._entry):
@@ -314,10 +335,14 @@ class StepCall:
         return lock_names(self._tool.locks, recorded_arguments(self._invocation))
 
     async def _send(self, caller: Caller, *, stalled: timedelta) -> Reply:
-        """Send one request. Raises ``PolicyRefused`` for what only this process can judge."""
+        """Send one request. Raises ``PolicyRefused`` for what only this process can judge.
+
+        ``stalled`` is the part of the tool's ``lock_timeout`` that the call has used up in this process's queues.
+        """
         transaction = self._transaction
         entry = self._entry
         if transaction.is_finished:
+            # The run has ended while this call was waiting for its turn.
             raise NoTransaction(self._tool.name)
 
         invocation = self._with_edits()
@@ -335,7 +360,7 @@ class StepCall:
             )
 
         if self._code.answers.places:
-            # A repeat, which does not run the tool's code, has to skip that many answers.
+            # The tool's code has called ``interrupt()``. A repeat won't run that code, and must skip its answers.
             entry.interrupts = len(self._code.answers.places)
         if self._script_tools:
             # Only the saga knows whether the script has really called an irreversible tool.
@@ -359,11 +384,14 @@ class StepCall:
         """Apply the rules that need the run's memo or its thread, which the saga lacks. Raises ``PolicyRefused``."""
         transaction = self._transaction
         entry = self._entry
+        # An earlier saga of the thread may have made this very call, and failed to undo it.
         if refusal := transaction.remains.why_not(self._tool.name, args):
             if transaction.options.is_strict:
+                # An abort is final. A mere refusal would stop counting if a later call replaced this one.
                 transaction.memo.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
 
+        # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
         entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in self._tools)
         if entry.done:
             # A repeat only gets its earlier result.
@@ -381,6 +409,7 @@ class StepCall:
             id=uuid.uuid4().hex,
             tool=self._tool.name,
             args=args,
+            # An edit approves the call too, with the arguments that the reviewer has written.
             approved=None if answer is None else answer.decision.type != "reject",
             question=answer.question.id if answer else "",
             details=details,
@@ -393,13 +422,16 @@ class StepCall:
         definition = self._invocation.tool.definition
 
         served_by = await self._served_by()
-        # A served run is no better a place than any worker, which also keeps to the rate of the tool's provider.
+        # A served run is itself on a worker, so nothing ties a worker's tool to this process. On the workers' shared
+        # queue, the call also keeps to the rate limit of the tool's provider.
         runs_on_any_worker = bool(transaction.served and served_by)
         # Only a model guesses ids, and only a dry run has to make up a result.
         tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
         result_schema = definition.results.schema() if transaction.options.dry_run else None
+        # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
         may_repeat_what_remains = any(each.name in transaction.remains.tools for each in self._tools)
-        # Such a task runs again for the answer to each of its calls, but one approval allows only one try.
+        # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
+        # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = bool(self._invocation.call_id) and self._task.only_call is None
 
         return CallDetails(
@@ -430,14 +462,18 @@ class StepCall:
         """This release's policy, whose rules the saga adds to its own; an empty one if the saga has the same."""
         policy = self._transaction.options.policy or Policy()
         start = self._transaction.remote.start
-        # An earlier run of a served turn may have been another release's, which has renamed the saga's rules.
+        # ``client`` numbers the runs of a served turn from 1. An earlier one may have belonged to another release, and
+        # have changed the saga's rules, so ``start.policy`` no longer shows which rules the saga has.
         follows_served_run = start.client > 1
         if policy == start.policy and not follows_served_run:
             return Policy()
         return policy
 
     async def _served_by(self) -> Toolset | None:
-        """The tools of the application's workers, if the call is for one of them and needs nothing of its graph."""
+        """The tools of the application's workers, if the call is for one of them and needs nothing of its graph.
+
+        A tool that is ``on_worker`` has no code in the graph: its activity runs the function, with only the arguments.
+        """
         if not self._invocation.tool.definition.on_worker or self._script_tools:
             return None
         served = tools_of(await self._transaction.engine.client())
@@ -460,6 +496,7 @@ class StepCall:
             # Neither a stopped agent nor a refusal rolls this transaction back.
             return
         for stop in memo.unfinished.stops:
+            # An agent has ended early. That rolls the saga back, unless a retry still takes up the agent's work.
             if not stop.may_be_retried:
                 raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
         for other in memo.refused():
@@ -471,10 +508,15 @@ class StepCall:
         """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
         served = self._transaction.served
         task_id = self._task.resumable_id
+        # A served run takes its decisions from the inbox, and not from an answer in the chat.
+        asks_in_words = self._transaction.options.approvals == "text" and not served
+        # Say a tool runs a subagent on a thread of its own. The subagent's tasks can't pause our run, but the tool's
+        # task can. That is enough for a question in words, which the enclosing tasks raise again when they end.
         can_pause = any(task.resumable_id for task in self._task.lineage())
-        if self._transaction.options.approvals == "text" and can_pause and not served:
+        if asks_in_words and can_pause:
             raise await self._suspension(*self._question_in_words(approval))
 
+        # No task raises the other forms of the question again, so they need the call's own task to be resumable.
         if task_id is None or self._would_repeat_undeclared():
             await self._await_approval(approval, caller)
             return
@@ -497,8 +539,8 @@ class StepCall:
         """
         own = interrupt_in_words(approval)
         position = self._task.position
-        run = position[0].graph
-        question = self._transaction.asked_in_words.setdefault(run, SpokenQuestion(own))
+        run_name = position[0].graph
+        question = self._transaction.asked_in_words.setdefault(run_name, SpokenQuestion(own))
         is_own_question = question.interrupt.id == own.id
         if is_own_question:
             self._entry.question = Question.about(approval)
@@ -523,6 +565,7 @@ class StepCall:
         """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
         transaction = self._transaction
         shown = {"pending": pending.model_dump(mode="json")}
+        # The URL is a page on which the provider waits for the user, as for the confirmation of a payment.
         needs_user = bool(pending.url)
         may_take_long = pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
         # A served run always gives up its worker, since its turn starts another run by itself.
@@ -553,12 +596,15 @@ class StepCall:
         """Return a warning of what the refusal will undo, so that the model does not announce those calls as done."""
         entry = self._entry
         effects = [effect.shown for effect in self._transaction.memo.effects()]
-        if not effects or entry.excused or self._is_read:
+        refusal_is_harmless = entry.excused or self._is_read
+        if not effects or refusal_is_harmless:
             return ""
 
-        if not entry.args:
+        had_invalid_arguments = not entry.args
+        if had_invalid_arguments:
             arguments = "valid arguments"
         elif entry.may_differ:
+            # The tool declares these arguments as ``alternatives``.
             arguments = f"the same arguments, apart from {', '.join(sorted(entry.may_differ))}"
         else:
             arguments = "the same arguments"

@@ -20,13 +20,14 @@ class Task:
 
     Attributes:
         position: Where in the run the task is; empty for a block.
-        resumable_id: LangGraph's id of the task; None if it can't be interrupted.
+        resumable_id: LangGraph's id of the task. It is None if an interrupt here would not pause the run: in a block,
+            in a run without a checkpointer, or in a nested graph with a thread of its own.
         only_call: The tool's name, if the task exists only to make one call, as the tool tasks of an agent do.
         messages: The messages of its graph's state.
         outer: The execution within which it runs, if any.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
-        pause: Set if a call within it waits for a yes or no: the interrupts with which the task has to end, even if
-            its code swallows the call's own. It is empty if another task asks the question.
+        pause: None, unless a call within it waits for a yes or no. The task must then end with these interrupts, even
+            if its code swallows the call's own. The tuple is empty if a parallel task asks the question.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
             releases its calls if that run, or one around it, fails.
@@ -71,7 +72,7 @@ class Task:
         return fast_digest(said)[-8:] if said else ""
 
     def show_messages(self, transaction: Transaction) -> None:
-        """Let the transaction's policy know what the task has read."""
+        """Let the transaction's policy know what the task has read (see ``reads.py``)."""
         # In a subgraph, the human messages may have been written by another agent's model.
         is_in_outermost_graph = len(self.position) <= 1
         transaction.reads.scan(self.messages, of_user=is_in_outermost_graph, tainted=transaction.earlier.tainted)

@@ -118,13 +118,16 @@ class ToolCode:
 
         last.raised = error
         if is_pause(error):
+            # The tool has called ``interrupt()``, and the resumed run will run its code from the start. That is safe
+            # only if the code has had no effect so far, which ``interrupts_first`` promises.
             if declared.interrupts_first or self._tool.effect is Effect.READ:
                 return NotCalled("it interrupted the run before its effect")
             last.raised = ToolDeclarationError(
                 "it called interrupt(), and would run again from its start: if it has no effect before that, "
                 "declare interrupts_first=True"
             )
-            # Even if a probe finds the effect, nobody has answered the question.
+            # The step's outcome is now unknown, and a probe may find it done. The saga must still not commit, because
+            # the tool's question was never answered.
             self._transaction.fail(last.raised)
         last.meaning = declared.tool_error(last.raised, self._definition.results, already_handled)
         return last.meaning
@@ -140,10 +143,12 @@ class ToolCode:
         try:
             recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
         except ToolRefused:
-            # ``Failed`` is addressed to the saga. Any other value that means a refusal is what the caller expects.
+            # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
+            # ``{"ok": False}``, is what the caller expects from the tool.
             self.last.refused = [] if isinstance(result, Failed) else [result]
             raise
         if definition.declared.record is None:
             # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.
+            # An ``ExternalResult`` is only our wrapper for a value without a model, so the undo gets the value.
             self.context.hold(result if isinstance(recorded, ExternalResult) else recorded)
         return recorded

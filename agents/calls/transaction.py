@@ -9,7 +9,7 @@ object. Many runs only read, so nothing is sent to Temporal before it is needed:
     book("hotel")        the first effect (``step.py``)               the saga's workflow starts
     finish(...)          commits, rolls back or pauses (``closing.py``)
 
-The coroutines run on the engine's loop.
+The *principal* is the user on whose behalf the saga acts. The coroutines run on the engine's loop.
 """
 
 import asyncio
@@ -60,6 +60,8 @@ ErrorT = TypeVar("ErrorT", bound=Exception)
 OnUndeclared = Literal["report", "refuse"]
 OnFork = Literal["tell", "undo"]
 Check = Callable[[Any, SagaReport], bool | Awaitable[bool]]
+"""The user's test of a run's final state and report. The saga commits only if that test passes."""
+
 PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
@@ -70,7 +72,7 @@ _UNDO_POLL = 0.2
 
 @dataclass(frozen=True, kw_only=True)
 class TransactionOptions:
-    """The arguments of ``wrap`` and ``transaction``."""
+    """The arguments of ``Countermand.wrap`` and ``Countermand.transaction``, whose docstrings describe them."""
 
     principal: PrincipalSource | None = None
     policy: Policy | None = None
@@ -246,6 +248,7 @@ class Transaction:
         # The tools that were prepared for a step, and the names of those that a script may call.
         self._tools: dict[str, Definition] = {}
         self._script_tools: set[str] = set()
+        # None until the ``principal`` option was applied. ``remote.start`` has a default principal even before that.
         self._principal: Principal | None = None
         engine.transactions.add(self)
 
@@ -279,7 +282,7 @@ class Transaction:
         if keep_open is None or self.options.dry_run:
             return None
         if self.memo.decision != Wish():
-            # The agent has asked for a commit or an abort, or a check has failed.
+            # An empty ``Wish`` is no decision. Here the agent has asked to commit or abort, or a check has failed.
             return None
         effects = self.memo.effects()
         if not effects:
@@ -323,22 +326,34 @@ class Transaction:
         self.key = request.key
         self._principal = request.principal
         # If the run was cancelled while we waited, nothing would end the saga. So we let its lease run out.
-        if self.first is None and not self.is_finished:
+        is_first_request = self.first is None
+        if is_first_request and not self.is_finished:
             await self.remote.hold()
 
     def join(self, inner: TransactionOptions) -> None:
-        """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
+        """Take on those options of a nested block or graph that apply to the whole saga. Raises ``CountermandError``.
+
+        The inner code may supply what the outer code has left open, as when a plain ``transaction()`` runs a graph that
+        was wrapped with a policy. Its ``rollback``, ``reads`` and ``undeclared`` stay with its own ``CallScope``.
+        """
         outer = self.options
         if inner.dry_run and not outer.dry_run:
             error = CountermandError("a dry run is a whole saga: pass dry_run to the outermost run or block")
+            # The outer code has real effects, which must not be committed even if that code handles the error.
             self.fail(error)
             raise error
-        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key or outer.budgets):
+
+        # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
+        # first model call that asks for a budget.
+        may_have_started = self._tools or self.key or outer.budgets
+        is_policy_fixed = outer.policy or may_have_started
+        if inner.policy not in (None, outer.policy) and is_policy_fixed:
             raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
         if outer.budgets and inner.budgets not in (None, outer.budgets):
             raise CountermandError("a saga has one set of budgets: pass it to the outermost wrap()")
-        are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
-        if are_fixed and outer.principal != inner.principal:
+        # A principal that is a function has a value only within a task. ``CallScope`` compares that at each step.
+        are_both_values = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
+        if are_both_values and outer.principal != inner.principal:
             raise CountermandError(
                 f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
             )
@@ -347,6 +362,7 @@ class Transaction:
             principal=outer.principal or inner.principal,
             policy=outer.policy or inner.policy,
             budgets=outer.budgets or inner.budgets,
+            # "structured" is the default, so it does not show that the inner code has made a choice.
             approvals="text" if inner.approvals == "text" else outer.approvals,
             progress=outer.progress or inner.progress,
         )
@@ -361,28 +377,45 @@ class Transaction:
             raise failure
 
     def prepare(self, definition: Definition) -> None:
-        """Check before a step that its tool could be undone, and apply the options. Raises ``CountermandError``."""
+        """Check the set-up before a step, so that a mistake in it shows before the effect and not at the undo.
+
+        This also fixes the saga's principal and policy. Raises ``CountermandError``.
+        """
         tool = definition.tool
         policy = self.options.policy or Policy()
+        # If the tool runs a model's plan script, the saga may call each of these tools without asking us again.
         for script_tool in definition.script_tools:
             self._script_tools.add(script_tool.tool.name)
             self.prepare(script_tool)
 
         if self.is_finished:
+            # The call comes from background work that has outlived its run or block.
             raise NoTransaction(tool.name)
         self._check_namesake(definition)
-        if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
+
+        # A toolset's lifespan opens the connections that its tools use. Our workers enter it only for the toolsets
+        # that the application was given.
+        needs_lifespan = definition.on_worker and has_lifespan(tool)
+        if needs_lifespan and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
-        # With budgets, a model call has started the saga, and not a thread that has found it again.
+
+        # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
+        # If the saga has started before its first step, a thread has found it already. That does not follow with
+        # budgets, where the first model call starts it.
         is_continued = self.remote.started and not self.options.budgets
-        if self.options.keep_open and not (self.threads or self.served or is_continued or self.options.dry_run):
+        can_be_found_again = self.threads or self.served or is_continued
+        stays_open = self.options.keep_open and not self.options.dry_run
+        if stays_open and not can_be_found_again:
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
+
+        # A rule with a misspelled name would leave its tool unguarded. ``namesakes`` knows all tools of this process.
         if unknown := policy.ruled_tools - namesakes.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
 
         principal = self.apply_options()
+        # The tool's undo or another of its callbacks has a ``principal`` parameter, and would get no real user.
         if definition.needs_principal and principal == ANONYMOUS:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
@@ -417,12 +450,14 @@ class Transaction:
         source = self.options.principal
         if callable(source):
             return self.act_for(source(get_runtime()))
+        # Without the option, a saga that was taken over keeps its principal, and a new one is anonymous.
         return self.act_for(source or self.remote.start.principal)
 
     def act_for(self, principal: Principal) -> Principal:
         """Set the input with which the saga will start; or, once it has started, check that it has this principal."""
         if self.memo.finishes:
-            # The rest of a run belongs to the principal of its first saga. Check that before ``start`` is replaced.
+            # This saga completes the run of one that has stopped after its pivot, and must have the same principal.
+            # ``continue_for`` has put that principal into ``start``, so we compare before ``start`` is replaced.
             self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
@@ -485,7 +520,10 @@ class Transaction:
         await self._send_notes(self.options.keep_open, for_message=True)
 
     async def _send_notes(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
-        """Send all that a resuming run has to know. Without a ``deadline``, the saga only stores it, and stays ours."""
+        """Send all that a resuming run has to know.
+
+        With a ``deadline``, the saga pauses for that long. Without one, it stores the notes and stays ours.
+        """
         async with self.decisions.sending() as decisions:
             with self.memo.sending() as notes:
                 seen = self.reads.state()

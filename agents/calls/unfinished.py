@@ -53,8 +53,9 @@ class Stop(Frozen):
         agent: The node at which the work has ended.
         position: That node's task.
         reason: What has happened, as part of a sentence.
-        may_be_retried: Whether other code is expected to continue the work. That is so if the code has got an error
-            or calls to answer, or if it has to repeat the agent's effects, which would show that it is a retry.
+        may_be_retried: Whether a second run of the agent by the same node or block counts as continuing this work.
+            That is so after an error, or after a cut-off answer with calls. It is also so if the agent has had effects:
+            the second run then has to repeat those, which shows that it is a retry and no other job.
     """
 
     agent: Agent
@@ -108,8 +109,11 @@ class Unfinished:
     def __init__(self) -> None:
         self.stops: tuple[Stop, ...] = ()
         self.continued: tuple[Stop, ...] = ()
+        # The agents whose last answer has called tools.
         self._midway: set[Agent] = set()
+        # The tasks that have paused the run, by their positions without supersteps, each with its node's path.
         self._waiting: dict[Position, str] = {}
+        # For each agent, the tools with effects that its last answer calls.
         self._asked: dict[Agent, tuple[str, ...]] = {}
         # As digests, since a name that a model has made up may contain personal data.
         self._unknown_names: set[str] = set()
@@ -202,7 +206,10 @@ class Unfinished:
                 self._asked[agent] = names
 
     def add_unknown_name(self, name: str) -> None:
-        """Record that a model has called a name for which its own release had no tool."""
+        """Record that a model has called a name for which its own release had no tool.
+
+        A later release can then tell such a made-up name from a tool that it has removed.
+        """
         with self._lock:
             self._unknown_names.add(digest(name)[-8:])
 
