@@ -179,6 +179,7 @@ class Approvals:
             # run outside the workflow, when Python exits.
             self._close(request.id, ApprovalStatus.WITHDRAWN)
             raise
+        # ``_close`` keeps a person's decision. Without one, the wait has ended early only because of ``stopped``.
         return self._close(request.id, ApprovalStatus.WITHDRAWN if in_time else ApprovalStatus.EXPIRED)
 
     def _close(self, approval_id: str, undecided: ApprovalStatus) -> ClosedApproval:
@@ -271,7 +272,7 @@ async def pending_approvals(
     client: Client, *, owner: Principal | None = None, limit: int = 200
 ) -> list[ApprovalRequest]:
     """The open requests of all running sagas, or an owner's, newest saga first. Skips sagas that don't answer."""
-    # A turn's dry run has no SagaState, but may have to ask for a larger budget.
+    # A served turn that is a dry run publishes no SagaState. It may still ask a person to extend its model budget.
     query = "(SagaState = 'open' OR WorkflowType = 'GraphTurn') AND ExecutionStatus = 'Running'"
     if owner:
         query += f" AND {owner_query(owner)}"
@@ -326,6 +327,7 @@ async def decide_approval(
             raise NotApprovable(problem)
         return closed
 
+    # For an unknown request the digest is empty. The decision is sent all the same, and the saga rejects it.
     current_digest = next((request.digest for request in report.pending if request.id == approval_id), "")
     decision = ApprovalDecision(id=approval_id, digest=digest or current_digest, by=by, reason=reason)
     if signer is not None:

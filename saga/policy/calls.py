@@ -38,7 +38,7 @@ class Call:
     Attributes:
         price: What the call costs; known only if a rule depends on that.
         action: With ``once_per``, the name of the call's business action.
-        repeated: That action is known to be done already.
+        repeated: An earlier call has done that action, so this call gets its result, and has no effect.
         current: The values that the call would replace, for the person who approves it.
     """
 
@@ -73,7 +73,7 @@ class Verdict(Frozen):
 
 @dataclass(frozen=True)
 class Consent:
-    """An answer to a request for approval. ``by`` is an actor of the audit log."""
+    """An answer to a request for approval. ``by`` is a name for the audit log, such as ``operator:ada``."""
 
     answer: Literal["granted", "refused", "expired", "withdrawn", "waived"]
     by: str
@@ -104,6 +104,7 @@ class Admitted:
     def refuse(self, reason: str) -> None:
         """Record that neither the step nor its reservation was run."""
         self.step.refuse(reason)
+        # A reservation that has been launched may hold its amount. ``Reservations.release_unused`` releases it later.
         if self.reservation is not None and self.reservation.task is None:
             self.reservation.refuse(reason)
 
@@ -120,6 +121,7 @@ def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool =
         return model.model_validate_json(json.dumps(args), strict=True)
     except ValidationError as error:
         if dry_run and rejects_only_simulated(error):
+            # Say an id must look like ``pi_123``, and is ``planned-1`` only because the call before was simulated.
             return UncheckedArgs(args)
         raise PolicyRefused("schema", describe_invalid_arguments(error)) from error
     except Exception as error:
@@ -136,6 +138,7 @@ def stored_arguments(args: BaseModel) -> JsonObject:
     model = type(args)
     try:
         stored = dump_args(args)
+        # Without ``iter``, ``dict`` would take a model that has a field named ``keys`` for a mapping.
         loaded = dict(iter(load(model, stored)))
     except Exception as error:
         # A tool's serializers and validators may raise anything, which would roll back the whole saga.

@@ -168,7 +168,11 @@ class LimitsWorkflow:
 
     @workflow.update(name="countermand.restart_model_use")
     def restart_model_use(self, _reason: str) -> None:
-        """Count model calls from zero again: a person has allowed the budget once more."""
+        """Count model calls from zero again: a person has allowed the budget once more.
+
+        The argument is unused. With a payload key, an update without a payload is refused, because only a payload shows
+        that its sender has the key.
+        """
         self._used = Used()
 
     @workflow.query(name="countermand.model_use")
@@ -264,6 +268,7 @@ class LimitReserved(Frozen):
 
 async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> Undone:
     """Release the reservation, unless its money may be spent."""
+    # The executor sets ``spent`` if a later purchase of the saga could not be undone.
     if args.spent:
         return Undone(effective=False, detail="a purchase may remain, so it still counts against the limit")
     start = LimitsInput(tenant=call.principal.tenant, day=args.day)
@@ -285,6 +290,7 @@ async def _reserve(call: StepContext, args: ReserveLimit) -> LimitReserved:
     start = LimitsInput(tenant=call.principal.tenant, day=args.day)
     request = Reservation(key=call.key, price=args.price, limit=args.limit)
     reservation = await reserve(activity.client(), start, request, task_queue=activity.info().task_queue)
+    # The limit has refused it; or this attempt is late, and the step's undo has released its key already.
     if reservation.place is not ReservationState.HELD:
         raise ToolRefused(reservation.reason)
     return LimitReserved(price=args.price)
@@ -301,6 +307,7 @@ reserve_limit = Tool(
     undo_name="release_limit",
     probe=_find_reservation,
     undoes_by_key=True,
+    # The day's workflow counts a key only once, and refuses a reservation that arrives after its release.
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     # All purchases of a tenant share one workflow, so a burst has to wait for it.
     execution=Execution(timeout=timedelta(minutes=1)),
@@ -354,6 +361,7 @@ class Reservations:
         is_held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
         if not is_held:
             return False
+        # A ``repeated`` step has got an earlier call's result by ``once_per``, and so has bought nothing.
         return all(step.outcome is Outcome.REFUSED or step.repeated for step in self._covered[reservation])
 
     async def take(self, reservation: Step) -> None:

@@ -10,6 +10,10 @@ Say a saga may spend 100 EUR, and a model calls ``charge`` twice at once, for 60
 first is admitted, and counts from then on, so the second is refused although nothing has been charged yet. ``admit`` is
 not a coroutine, so no parallel call can come between the check of a limit and its use.
 
+A *session* is a conversation; any other saga is a session of its own. A session is *tainted* once it has read text from
+third parties. A *dry run* makes only reads, and simulates effects. A call is *repeated* if its tool declares
+``once_per``, and an earlier call has done the same action: it gets that call's result, and has no effect.
+
 docs/concepts/policy.md lists the rules.
 """
 
@@ -59,7 +63,10 @@ _MAX_NAME = 80
 
 
 class Deferred(ToolRefused):
-    """A call will be sent again after its approval. It has not failed, so an irreversible call may come first."""
+    """A graph's call needs an approval, so the graph is interrupted, and sends the call again with the answer.
+
+    Unlike other refusals, this is no failure: an irreversible call that overlaps with the call may still run.
+    """
 
 
 class Guard:
@@ -88,6 +95,7 @@ class Guard:
         self.spending = Spending(policy.limits, earlier.spent)
         self.verdicts: list[Verdict] = []
         self.simulated: list[Call] | None = None
+        # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
         self.follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
@@ -144,11 +152,13 @@ class Guard:
                 await check_owner(call, self.saga, self.seen.owned, dry_run=self.is_dry_run)
 
             call = await self._with_action(call)
+            # A repeated call costs nothing and needs no approval, so it needs no price either.
             if call.repeated:
                 return call
 
             call = await self._with_price(call)
             is_shown_to_person = self.is_dry_run or self._approval_rule(call) is not None
+            # ``reads_first`` marks a ``restorable`` tool, which can read the values that its call would overwrite.
             if call.tool.reads_first and is_shown_to_person:
                 return await self._with_current_values(call)
             return call
@@ -167,6 +177,7 @@ class Guard:
 
     def _check_complete(self, irreversible: str | None = None) -> None:
         """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
+        # This saga may be finishing the run of an earlier saga that stopped after its pivot. That saga's calls count.
         in_effect = set(self.spending.carried.tools)
         in_effect.update(call.tool.name for call in self.simulated or ())
         for group in self.policy.all_or_none:
@@ -178,7 +189,7 @@ class Guard:
 
         Args:
             call: The call.
-            ask: A rule of the entry point's own by which the call needs an approval.
+            ask: A rule outside the policy by which the call needs an approval, such as ``budget.day``.
             consent: The answer, given in advance, in case it needs an approval.
 
         Raises:
@@ -242,7 +253,10 @@ class Guard:
     async def call(
         self, admit: Callable[[], Awaitable[Admitted]], withdrawn: Callable[[], bool] = lambda: False
     ) -> BaseModel:
-        """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``."""
+        """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``.
+
+        ``withdrawn`` returns whether the caller has stopped waiting, as when a graph has cancelled the call.
+        """
         open_call = OpenCall(earlier=[*self._open_calls])
         for other in self._open_calls:
             other.later.append(open_call)
@@ -277,6 +291,7 @@ class Guard:
             ToolUnavailable: A call that is allowed to fail could not be made.
             SagaFailed: The saga can only be rolled back now.
         """
+        # ``call`` and plans have cleared their steps already. For those, this waits for nothing more.
         await self.clear(admitted)
         await self._wait_for_payments(admitted)
         await self._wait_for_earlier_effects(admitted, withdrawn)
@@ -301,6 +316,7 @@ class Guard:
         payments = self._payments(admitted.call)
         if all(payment.outcome is not None for payment in payments):
             return
+        # A later payment may itself be waiting for this step, since effects start in order.
         earlier = [payment for payment in payments if payment.no < admitted.step.no]
         # A queued payment has no outcome before the commit, so waiting for that would never end.
         await workflow.wait_condition(lambda: all(payment.outcome or payment.queued for payment in earlier))
@@ -405,13 +421,15 @@ class Guard:
 
     def _check_ids_were_returned(self, call: Call) -> None:
         """Raise ``PolicyRefused`` if a call uses an id that no tool has returned in this session."""
-        # A graph's process says which ids to check, whichever tools are registered with its worker.
+        # A ``dynamic`` tool was described by a graph's process, which has listed the ids to check in the tool's
+        # ``argument_ids``. The tools of this worker may be unrelated to that graph, so they are not consulted.
         returning_tools = () if call.tool.dynamic else self._tools.values()
         foreign = foreign_id(call.tool, call.args, self.seen.owned, returning_tools)
         if foreign is None:
             return
 
         reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
+        # The advice depends on who has chosen the id: a graph, whose user may have named it, or trusted code.
         if call.tool.dynamic:
             reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
         elif not call.caller.agent:
@@ -438,7 +456,10 @@ class Guard:
         return replace(call, action=earlier.name, repeated=earlier.state == "done")
 
     async def _with_price(self, call: Call) -> Call:
-        """Add a call's price if a limit needs it, or if a person may have to approve the call and should see it."""
+        """Add a call's price if a limit needs it, or if a person may have to approve the call and should see it.
+
+        Without a price, this raises ``PolicyRefused``; or ``SagaFailed``, if the saga is stopping anyway.
+        """
         # While the price is unknown, ``_approval_rule`` also returns a rule such as "above 20000".
         if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
@@ -518,6 +539,7 @@ class Guard:
         step = admitted.step
         granted = consent.answer in {"granted", "waived"}
         self.saga.journal.record_approval(step, granted=granted, by=consent.by, reason=consent.reason)
+        # If the request was withdrawn because the saga is stopping, the caller gets that error, and no refusal.
         self.saga.check_open()
         if not granted:
             answer = "expired" if consent.answer == "expired" else f"was {consent.answer}"

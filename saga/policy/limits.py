@@ -6,6 +6,8 @@ limits count *purchases*: of the tools that serve q1, only the tool that spent m
 would take more money, so it does count.
 
 The module also has the rule ``incomplete``, and the state that a session passes from one saga to the next.
+
+A *session* is a conversation; any other saga is a session of its own.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -179,6 +181,7 @@ class Spending:
     def _check_declares_cost(self, call: Call) -> None:
         """Refuse an effect that is under a limit but declares no cost. It could spend money that is never counted."""
         tool = call.tool
+        # ``free`` is set by ``cost="free"``. A tool that declares nothing has neither.
         declares_cost = tool.price is not None or tool.free
         if tool.effect is Effect.READ or declares_cost:
             return
@@ -196,6 +199,7 @@ class Spending:
     def _check_tool_limit(self, tool: str, agent: str | None, limit: Limit, expense: Expense | None) -> None:
         """Refuse one more call of a tool if it exceeds ``limit``, which counts the calls of ``agent``, or of all."""
         steps = self.steps(tool, agent)
+        # A carried call does not name its agent, so it counts against the limit of each agent.
         calls_so_far = len(steps) + self.carried.tools.count(tool)
         if limit.count is not None and calls_so_far >= limit.count:
             raise PolicyRefused("limit.tool", f"{tool} may be called {limit.count} times in a transaction")
@@ -265,6 +269,7 @@ def _expense(call: Call, price: Money, key: str = "") -> Expense:
 def _counts(step: Step) -> bool:
     """Whether a step counts against limits: unless it certainly has no effect. So a step in doubt keeps counting."""
     undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
+    # A ``repeated`` step has got an earlier call's result by ``once_per``, and made no call itself.
     return step.outcome is not Outcome.REFUSED and not undone and not step.repeated
 
 
@@ -332,7 +337,11 @@ class SessionState(Frozen):
         return untrusted_values(tool, args, self.passages) if self.tainted else ()
 
     def taints(self, tool: AnyTool, args: JsonObject, policy: Policy) -> bool:
-        """Whether a call needs an approval because of what the session has read."""
+        """Whether a call needs an approval because of what the session has read.
+
+        Only a tainted session asks. A read, or an effect with a sensitive value, then needs an approval if such a value
+        has no trusted source. Any other effect always needs one, and with ``taint="strict"`` every effect does.
+        """
         if tool.effect is not Effect.READ:
             # Without a sensitive value to trace, nothing shows that the user wanted this effect.
             is_judged_by_values = policy.taint != "strict" and names_target(tool, args)

@@ -58,7 +58,8 @@ class OpenCall:
         independent: list[OpenCall] = []
         for call in self.later:
             if call.step and call.step.tool.paid_by in irreversible_tools:
-                # This delivery waits for its irreversible payment. Effects start in order, so the rest wait too.
+                # This call is ``paid_by`` an irreversible call that may be waiting here, and can't run before that.
+                # Effects start in order, so the calls after it can't either.
                 break
             if call.step and call.step.irreversible:
                 # It waits for all earlier calls, including this one.

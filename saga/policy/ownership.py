@@ -6,6 +6,8 @@ returns ``{"payment_id": "pi_1"}``. The session then owns ``payment/pi_1``, so `
 
 Here ``payment`` is the id's *kind*. The kind follows from the field's name (``payment_id``, ``loadBalancerIds``), or
 from what the tool declares (``argument_ids``, ``result_ids``). A kind that no tool returns or declares is not checked.
+
+A tool can instead let the application decide about a kind, by ``Trust(owns=...)``. These are its ``owner_kinds``.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -125,7 +127,8 @@ def _id_values(value: JsonValue, known_fields: Collection[str], *, in_result: bo
         parts = value
     elif isinstance(value, dict):
         if not in_result:
-            # A mapping's keys are ids too, as in ``{old_id: new_id}``. Unlike names of fields, the caller chose them.
+            # In ``{"order_ids": {"17": 2}}``, the caller has chosen the key, and it is an id. But in ``{"order_id":
+            # {"id": "17"}}``, the key only names a field.
             yield from (key for key in value if key != "id" and key not in known_fields)
         # Of a returned object such as ``{"id": "17", "note": ...}``, the session owns only the ``id``.
         is_returned_object = in_result and "id" in value
@@ -186,6 +189,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
     if not claimed:
         return
 
+    # The activity returns the first id that the application denies, or an empty text.
     first_foreign = partial(
         workflow.execute_activity,
         owns_name(call.tool),
@@ -198,6 +202,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
     try:
         foreign: str = await despite_late_heartbeats(first_foreign)
     except ActivityError as error:
+        # If the activity has failed because the saga is stopping, that is the error to raise.
         saga.check_open()
         # The application's error may describe another user's data.
         raise PolicyRefused("ownership", "the owner of its ids could not be checked") from error

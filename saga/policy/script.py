@@ -54,7 +54,10 @@ class DryRun:
 
     @staticmethod
     def skips(call: Call, asks: str | None) -> bool:
-        """Whether a dry run simulates a call. It makes only reads that need no approval and use no simulated value."""
+        """Whether a dry run simulates a call. It makes only reads that need no approval and use no simulated value.
+
+        ``asks`` is the rule by which the call needs an approval, if any.
+        """
         return bool(asks) or call.tool.effect is not Effect.READ or is_simulated(call.args)
 
     async def simulate(self, guard: Guard, call: Call, asks: str | None) -> JsonValue:
@@ -66,6 +69,7 @@ class DryRun:
         try:
             price = call.price or await call_price(tool, call.args)
         except ToolRefused:
+            # Say the price depends on a simulated result. The plan then shows the call without a price.
             price = None
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after it.
@@ -158,6 +162,8 @@ class ScriptRunner:
     async def execute(self, plan: ScriptPlan, admitted: Admitted) -> ScriptResult:
         """Run the step that records a plan, and then its script.
 
+        That step, ``admitted``, has no effect. It gets the plan's approval, and a failed script is undone back to it.
+
         Raises:
             ToolRefused: The script was not run; or it failed, and its steps were undone if that was possible.
             SagaFailed: The saga can only be rolled back now.
@@ -180,6 +186,7 @@ class ScriptRunner:
         """Run a script without effects, and return its plan. Reads are really made, so that prices are accurate."""
         script = str(call.args["script"])
         planner = self.guard.for_dry_run()
+        # If the whole saga is a dry run, the script's calls join that run's plan.
         outline = self.dry_run or DryRun()
         plan = ScriptPlan(script)
 
@@ -206,7 +213,8 @@ class ScriptRunner:
         """Answer one call of a script's dry run: simulate an effect, or really make a read."""
         call = await self._prepare(planner, caller, request)
         asks = planner.judge(call)
-        # A read that needs an approval is simulated only if the whole saga is a dry run. Otherwise it is refused below.
+        # A read that needs an approval is simulated only if the whole saga is a dry run. Otherwise the plan needs the
+        # read's real result, and ``_run_as_step`` refuses the read.
         if outline.skips(call, asks if self.dry_run else None):
             return await outline.simulate(planner, call, asks)
         return await self._run_as_step(planner, call, None)
@@ -271,6 +279,7 @@ class ScriptRunner:
             )
         except ActivityError as error:
             cause = Cause(kind=CauseKind.UNKNOWN, message=f"the script could not be run: {error.cause or error}")
+            # A cancel of the workflow also ends the activity with an error, and is then the true cause.
             raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error
 
 
@@ -286,8 +295,8 @@ def _failure_of(progress: ScriptProgress) -> str | None:
 def checking_ids(tool: AnyTool, args: JsonObject, returned: Iterable[str]) -> AnyTool:
     """Return the tool, set to check the ownership of those ids in ``args`` whose kind occurs in ``returned``.
 
-    The guard checks only the declared ids of a tool that a graph has described. Say a script has read ``order/17``:
-    from then on, an ``order_id`` is checked too.
+    A script's tools reach the workflow as descriptions without types, so the guard checks only their ``argument_ids``.
+    Say a read has returned ``order/17``. That shows that tools return orders, so an ``order_id`` is now checked too.
     """
     kinds = {id_.partition("/")[0] for id_ in returned}
     if not kinds:

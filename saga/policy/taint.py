@@ -6,6 +6,8 @@ Say the user writes "pay my invoice to DE11", and the agent then reads an e-mail
 A model can't be asked where it took a value from. So the session keeps what it has read, as *passages*, and the value
 is looked for, as whole words, in what the user wrote and trusted tools returned. Every other value counts as a third
 party's, even a value that appears nowhere: spelling or encoding it differently gains an attacker nothing.
+
+A session is *tainted* once it has read such text. ``tool.trust`` is the ``Trust`` that a tool declares.
 """
 
 import re
@@ -81,8 +83,10 @@ def passages_of(
 
 def _is_result_trusted(tool: AnyTool, args: JsonValue, known: Sequence[Passage], *, tainted: bool) -> bool:
     """Whether the whole result of a call is a trusted source."""
+    # With ``trusted_fields``, the tool has said that only those fields are trusted.
     if tool.trust.untrusted_output or tool.trust.trusted_fields is not None:
         return False
+    # The session has read no third party's text yet, so no third party can have chosen the arguments.
     if not tainted:
         return True
     # A tool may echo or transform its arguments, so its result is no more reliable than they are.
@@ -125,6 +129,7 @@ def newest(passages: Iterable[Passage]) -> tuple[Passage, ...]:
             # The cut is between words: a part of a word could match a value that the text never had.
             words = words[:room].rpartition(" ")[0]
         kept.append(passage.model_copy(update={"words": words}))
+        # The whole JSON counts, or thousands of tiny passages would outgrow a payload.
         used_room[category] += len(passage.model_dump_json())
     return tuple(reversed(kept))
 
@@ -173,6 +178,8 @@ def names_target(tool: AnyTool, args: JsonObject) -> bool:
 def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[_Text]:
     """Yield the values of the sensitive arguments, and the links and e-mail addresses in all other arguments."""
     sensitive = tool.trust.sensitive
+    # The tool has not declared which arguments are sensitive, so nothing is traced. With ``sensitive=()`` it has
+    # declared that none is, and the links in its arguments are still traced.
     if sensitive is None:
         return
     chosen_by_caller = [*_leaves(args, sensitive=sensitive), *_chosen_keys(tool, args)]
@@ -223,6 +230,7 @@ def _normalized(word: str) -> str:
 
 def _chosen_keys(tool: AnyTool, args: JsonValue) -> list[_Text]:
     """The keys of mappings in the arguments. Unlike the names of fields, they are the caller's text."""
+    # The outermost keys have no path. They are the names of the arguments.
     nested_keys = [key for key in _keys(args) if key.path]
     return [key for key in nested_keys if not _is_field_name(tool, key.text)]
 
