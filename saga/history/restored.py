@@ -53,11 +53,16 @@ def after_backup(like: StepContext) -> RecordedStep:
         principal=like.principal,
         session=like.session,
     )
+    # ``stray_attempt`` would say that a request may still be on its way. This step has sent none.
     return RecordedStep(tool=AFTER_BACKUP.name, call=call, args={}, outcome=Outcome.UNKNOWN, stray_attempt=False)
 
 
 def for_a_person(step: RecordedStep) -> RecordedStep:
-    """Return the step changed so that no undo or check runs until an operator decides."""
+    """Return the step changed so that no undo or check runs until an operator decides.
+
+    The residuals workflow runs an undo that is ``PENDING``. It also *checks* an undone step, by repeating its undo in
+    case a request has arrived late. It leaves every other step to a person.
+    """
     if step.compensation is Compensation.PENDING:
         has_begun = bool(step.undo_no)
         if not has_begun:
@@ -66,7 +71,7 @@ def for_a_person(step: RecordedStep) -> RecordedStep:
         return step.model_copy(update={"compensation": Compensation.FAILED, "message": message})
 
     if step.compensation in {Compensation.DONE, Compensation.NOOP}:
-        # A step that has had its last check is no longer watched for a late request.
+        # Marked as having had its last check, the step gets no further one.
         check = step.check or Check(was_undone=step.compensation is Compensation.DONE)
         last_check = check.model_copy(update={"is_last": True})
         return step.model_copy(update={"check": last_check})

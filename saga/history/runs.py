@@ -38,7 +38,7 @@ from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal,
 APPLICATION_SAGA = "ApplicationSaga"
 
 APPLICATION_WORKFLOWS = {APPLICATION_SAGA, "GraphTurn"}
-"""The workflows that receive their tools as data."""
+"""The workflows of graphs and blocks. Each of their calls brings a description of its tool."""
 
 OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
@@ -90,6 +90,7 @@ async def predates_saga(client: Client, later: WorkflowExecutionDescription, sag
 
     Such a workflow belongs to an earlier saga with that id, and says nothing about the present saga.
     """
+    # ``workflows_of`` also passes the saga's own workflow.
     if later.close_time is None or later.id == saga_id:
         return False
     first = await if_found(_first_event(client, saga_id))
@@ -183,8 +184,10 @@ def _payloads_among(versions: list[RecordedStep], left_out: LeftOut) -> Payloads
         return None
 
     all_results = [step.result for step in versions if step.result is not None]
+    # The undo of a call that failed halfway gets the result that names the part which was done.
     all_results += [step.known_part for step in versions if step.known_part is not None]
     result = next((result for result in all_results if digest(result) == left_out.result), None)
+    # Without a digest, the call had no result, so none is missing.
     if result is None and left_out.result is not None:
         return None
 
@@ -265,7 +268,7 @@ async def holds_locks(client: Client, workflow_id: str) -> bool:
     saga_id = saga_id_of(workflow_id)
     holder = await describe_workflow(client, workflow_id)
     if holder is not None and _state(holder) in _FINAL:
-        # An earlier saga with the same id may have left residuals.
+        # This saga has nothing left to undo. But an earlier saga with the same id may have left residuals.
         residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
         return residuals is not None and residuals.status is WorkflowExecutionStatus.RUNNING
     if holder is not None and holder.status is WorkflowExecutionStatus.RUNNING:
@@ -352,6 +355,7 @@ class ClosedSagas(Interceptor, ABC):
 
 def closed_sagas_of(client: Client) -> ClosedSagas | None:
     """Return a client's store of closed sagas, or None if it has no audit log."""
+    # ``active_config`` includes what plugins have added.
     interceptors = client.config(active_config=True)["interceptors"]
     return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
 

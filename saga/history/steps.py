@@ -10,6 +10,11 @@ enough to recover the saga, and to show it without a worker::
     scheduled   step:2:undo    its compensation is pending
 
 So the functions here mirror what ``saga/execution`` records in a live saga.
+
+A step's ``compensation`` is the state of its undo. A *probe* asks a provider whether a call took effect. A *stray
+attempt* got no answer, so its request may still take effect. Its step is therefore *watched* after the undo: a *check*
+repeats that undo, until the last check. A call or an undo is ``pending`` if its provider has accepted it, and finishes
+it later; the provider's id for it is then the ``reference``, or the ``undo_reference``.
 """
 
 from collections.abc import Iterable, Mapping
@@ -183,6 +188,7 @@ class _RunReader:
     def _read_undo(self, event_id: int, given: UndoInput, when: datetime) -> None:
         """Note the start of an undo. One that covers only the known part of a failed call does not undo its step."""
         step = _start_undo(self.steps, given, when)
+        # Say a call has created two of three servers, and got no answer for the third. The two are its known part.
         if step.known_part is not None and _has_result(given):
             # The rest of the effect may remain, and gets an undo without a result later.
             step = _change(step, compensation=Compensation.NONE)
@@ -210,6 +216,7 @@ class _RunReader:
         """Apply the end of a pending call or undo that a webhook or an operator has reported."""
         completion = delivery.completion
         step = self.steps.get(step_of(completion).step_no)
+        # This run has scheduled nothing for the step, as when it has taken over an undo that was pending already.
         if step is None:
             return
         if completion.undo:
@@ -312,8 +319,9 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
     if given.check is not None and given.check.is_last:
         # The last check begins after the time in which a request can arrive.
         step = _change(step, stray_attempt=False)
+    # The call was pending, and has failed. Its undo runs as a precaution, say so that the user can't try a declined
+    # payment again. The executor counts such a step as unknown.
     if step.outcome is Outcome.REFUSED and step.call.reference:
-        # The executor undoes a pending call that has failed, as a precaution, and counts it as unknown for that.
         step = _change(step, outcome=Outcome.UNKNOWN)
     if given.call.undo_reference is None:
         # This is no poll of a pending undo, so the saga no longer waits for what was pending.
@@ -330,6 +338,7 @@ def _step_from_undo(given: UndoInput, when: datetime) -> RecordedStep:
     has_answered = _has_result(given)
     return RecordedStep(
         tool=given.tool,
+        # The undo's own key, and an operator's decision to overwrite a conflict, are no part of the call.
         call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
         args=given.args,
         outcome=Outcome.DONE if has_answered else Outcome.UNKNOWN,
@@ -352,7 +361,7 @@ async def _close_forward(
     step: RecordedStep, task: Scheduled, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
     """Return a step with the outcome that the end of its call's activity shows. After a timeout, it stays unknown."""
-    # With several attempts, a process may have taken an earlier one.
+    # No process has taken the last attempt. That rules out an effect only if there was no attempt before it.
     if _was_not_taken(event) and task.retry_policy.maximum_attempts == 1:
         return _change(step, outcome=Outcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
 
@@ -381,6 +390,7 @@ def _was_not_taken(event: HistoryEvent) -> bool:
 
 def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
     """Return a step with its call's answer: a result, a failure, or that the call is pending."""
+    # Temporal retries only an attempt that got no definite answer.
     step = _change(step, stray_attempt=output.attempt > 1)
     if output.pending is not None:
         return _awaiting(step, output.pending, when)
@@ -391,6 +401,7 @@ def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> Recorde
         return _change(step, outcome=Outcome.DONE)
 
     step = _change(step, outcome=failure.outcome, partly_done=failure.partly_done, message=failure.message)
+    # An answer has this kind of failure only if the tool has raised ``AtLeastPartlyDone``.
     if failure.kind is CauseKind.UNKNOWN:
         # The result names only a part of what the call may have done, so the call counts as unanswered.
         step = _change(step, result=None, known_part=output.result, stray_attempt=True)
@@ -401,14 +412,17 @@ async def _close_probe(
     step: RecordedStep, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
     """Add a probe's answer. If the call landed, the probe's result is the call's result."""
+    # A probe adds nothing if the call's result is known already, or if the probe itself has failed.
     if step.result is not None or event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         return step
     probed = await decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
     if probed.pending is not None:
         return _awaiting(step, probed.pending, when)
+    # The probe was a poll of a pending call, which may have ended now.
     if step.pending is not None:
         return _finished(step, probed.result, probed.failure, when)
     step = _change(step, probe=probed.answer)
+    # A call that has landed without a usable result, say a result that is too large, stays unknown.
     if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
     return _change(step, outcome=Outcome.DONE, result=probed.result)
@@ -449,7 +463,7 @@ async def _close_undo(
 ) -> RecordedStep:
     """Return a step with the compensation that the end of its undo's activity shows."""
     if _was_not_taken(event):
-        # The calling process is gone, and another process gets the undo.
+        # The undo was sent to the process that made the call, which is gone. It is sent again, to any other process.
         return step
 
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
@@ -458,6 +472,7 @@ async def _close_undo(
         message = "timed out or cancelled"
         if failure.message:
             message = truncated(await failure_message(converter, failure))
+        # After any other failure, the undo is tried again in the background.
         is_final = failure.application_failure_info.non_retryable
         compensation = Compensation.FAILED if is_final else Compensation.PENDING
         return _change(step, compensation=compensation, undo_ended=when, message=message)
