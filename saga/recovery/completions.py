@@ -8,6 +8,10 @@ the report whatever happens next. What the delivery does depends on the step:
 - The step is busy, or no worker runs: the delivery is retried (``queued``).
 - The step has ended, and the report changes nothing (``ignored``).
 - The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
+
+A step's ``compensation`` is the state of its undo. Its ``call.reference`` is the provider's id for the call, and is set
+only if the call has been pending. A *check* repeats an undo, in case a *stray attempt*, which got no answer, has taken
+effect late.
 """
 
 import asyncio
@@ -81,6 +85,7 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
     saga, _ = await _find_step(client, completion)
     handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion))
+    # If this completion was delivered before, that workflow has its receipt. Only a failed one is started again.
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
             CompletionDelivery.run,
@@ -124,6 +129,7 @@ class CompletionDelivery:
             )
         except ActivityError as error:
             if isinstance(error.cause, ApplicationError) and error.cause.non_retryable:
+                # The completion is invalid. ``complete`` shows this error's message to its caller.
                 raise error.cause from None
             if is_retrying_child:
                 raise
@@ -168,9 +174,11 @@ async def _correct_ended_step(client: Client, tool: AnyTool, delivery: Delivery)
     completion = delivery.completion
     # The step is read again, because it may have ended while the completion was offered.
     saga, step = await _find_step(client, completion)
+    # The saga knew that the call was done, and so has kept or undone it. A read has no effect to correct.
     call_needs_no_correction = step.outcome is Outcome.DONE or tool.effect is Effect.READ
     if call_needs_no_correction and not completion.undo:
         return "ignored"
+    # The saga's workflow was terminated, and its recovery has not begun. That may yet undo the step.
     awaits_recovery = saga.state in UNFINISHED and saga.residuals is None
     if saga.running or awaits_recovery:
         raise _not_yet()
@@ -203,6 +211,7 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
     try:
         value = tool.result.model_validate_json(json.dumps(result), by_name=True)
         if tool.restore is not None:
+            # This converts the result to the type that the tool's function returns, and raises if it does not fit.
             tool.restore(value)
         return result_payload(tool, value)
     except (ValueError, ToolError) as error:
@@ -241,6 +250,7 @@ def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | No
         # This gives the next undo a new key. Under the old key, the provider would repeat its old answer.
         "failed_undo": step.undo_ended,
         "message": completion.failure,
+        # Only the undo has failed, so the step is not checked for a late request of its call.
         "check": None,
         "stray_attempt": False,
     }
@@ -253,14 +263,15 @@ def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery:
     if step.outcome is Outcome.REFUSED and step.call.reference is None:
         raise InvalidCompletion(f"step {step.no} of {saga.id} was refused, and has never been pending")
     if delivery.result is None:
+        # A call that is done has a result, so the provider reports that this call has failed.
         return _after_failed_call(saga, step, tool)
 
     if tool.fenced and step.compensation is not Compensation.NONE:
-        # The provider lets no effect follow this tool's undo.
+        # A ``fenced`` tool's provider rejects a call that arrives after its undo, so the undo covers this effect.
         return None
     undo_follows_probe = not tool.undoes_without_result(step.call)
     if undo_follows_probe and step.compensation in {Compensation.DONE, Compensation.PENDING}:
-        # The undo is given what the probe finds, which is this very effect.
+        # This undo acts on what the probe finds. So it has undone, or is undoing, the very effect that is reported.
         return None
     return landed(step, tool, delivery.result)
 
@@ -289,6 +300,8 @@ async def hold_late_result(late: LateResult) -> None:
     if saga is None:
         raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
 
+    # A workflow that has rolled back may not have handed its steps to the residuals workflow yet. If its saga has
+    # committed or is kept, or that workflow exists, there is no handover to wait for.
     is_still_closing = saga.running and saga.state not in LASTING and not saga.residuals
     if saga.state in UNFINISHED or is_still_closing:
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
@@ -306,7 +319,9 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
         saga_id=saga.id,
         cause=Cause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
         steps=(step,),
+        # Once the step is resolved, the saga returns to the state that it has now.
         final_state=saga.residuals or saga.state or SagaState.COMPENSATED,
+        # A saga without a state has published no search attributes, so its server may lack them.
         options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
     )
     await hold(client, residuals, task_queue=saga.task_queue)
@@ -315,8 +330,9 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
 def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> bool:
     """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
-        # The saga has ended without this irreversible effect if a probe did not find it. The step shows only the probes
-        # of the saga's own workflow; after those of a recovery or the residuals workflow, it still reads as unknown.
+        # Say an email got no answer, its probe did not find it, and the saga continued or was rolled back without it.
+        # ``step.probe`` has only the answers that the saga's own workflow got. If a recovery or the residuals workflow
+        # has probed, the step still reads as unknown, and only the saga's state shows that it was given up.
         ended_without_commit = state in {SagaState.COMPENSATED, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
         was_given_up = step.outcome is Outcome.UNKNOWN and ended_without_commit
         return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
@@ -324,6 +340,7 @@ def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> 
         # A tool that is not retried had one attempt, so this is the effect that was undone. Of several attempts, one
         # may have landed after the undo.
         return tool.repeatable
+    # The undo has found nothing, has failed or is under way. A step that the saga keeps has no undo.
     return step.compensation is not Compensation.NONE
 
 

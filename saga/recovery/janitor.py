@@ -52,7 +52,11 @@ LEFT_UNFINISHED = (
     f"((SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running') "
     "OR (SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')))"
 )
-"""The query for closed workflows whose saga may not have ended."""
+"""The query for closed workflows whose saga may not have ended.
+
+A workflow that was terminated or timed out is listed in any state. It may not have handed over its residuals yet, or
+written its audit entries.
+"""
 
 VISIBILITY_LAG = timedelta(minutes=1)
 """How late a closed workflow may appear in a listing."""
@@ -110,13 +114,15 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
             for run in candidates[saga_id]:
                 if await recover_superseded(client, run, look.options):
                     recovered.append(saga_id)
-                # A saga that had ended may have been cut off before its entries reached the audit log.
+                # A saga that had ended may have been cut off before its entries reached the audit log. A saga that was
+                # still open gets its entries from its recovery.
                 was_open = run.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
                 if run.status in CUT_OFF and not was_open:
                     await resume_append(client, run)
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")
 
+    # Only a full sweep, which has no ``since``, examines every running workflow.
     stuck = await stuck_workflows(client, everything=look.since is None)
     return Sweep(
         began=began,
@@ -302,6 +308,7 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
         saga_id=saga_id,
         reason=f"the saga's workflow was {closed_as}, and its id was used again",
         why=Lost(closed_as=closed_as, found=state),
+        # ``slim`` drops large arguments and results, which the undos then read from the histories.
         steps=slim(steps),
         options=await inherited_options(client, run.id, options),
     )

@@ -4,6 +4,9 @@ A saga knows only what its providers answered at the time. Say a refund was repo
 saga reads ``compensated``, but the charge is in effect. Tools can list their provider's effects, each with its
 idempotency key, and a key names its saga and step. ``reconcile`` looks up each effect's step and each step's effect,
 and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
+
+A saga is ``held`` if it was under way in a backup that was restored. It may then have steps that no history shows.
+``saga.residuals`` is the state of its residuals workflow, and ``saga.closed`` is set if only its record is left.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -140,7 +143,7 @@ def _new_names(tools: Iterable[AnyTool]) -> dict[str, str]:
     """Return the names of the renamed tools, by their former names."""
     new_names: dict[str, str] = {}
     for tool in tools:
-        # A copy for the steps under a former name still lists that name.
+        # Skip the copy of a renamed tool that undoes its old steps: that copy's ``name`` is one of the former names.
         if tool.name not in tool.formerly:
             new_names |= dict.fromkeys(tool.formerly, tool.name)
     return new_names
@@ -207,6 +210,7 @@ def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None
         return _finding(FindingKind.ORPHAN, tool, effect, "no saga with this key has a history (any more)")
 
     step = _step_with(saga, effect.key, tool.name)
+    # A running saga may yet record or undo the effect. An operator who accepts a saga accepts its unknown steps too.
     if saga.running or _was_accepted(saga, step):
         return None
     if step is None:
@@ -238,6 +242,7 @@ def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
     if step.outcome is not Outcome.DONE or step.compensation in {Compensation.DONE, Compensation.NOOP}:
         return False
+    # A kept saga that had a call in doubt reads ``kept`` only in its residuals workflow, once that call is resolved.
     if saga.state in LASTING or saga.residuals is SagaState.KEPT:
         return True
     # After a restore, the effects stay until a person has decided.
@@ -286,6 +291,7 @@ def _missing_effects(
         if step.tool not in listing_tools or not _keeps(saga, step):
             continue
         ended = step.ended or saga.closed
+        # A call that ended after the listing began may be missing from the list only for that reason.
         ended_before_listing = ended is not None and ended < began
         if ended_before_listing and (step.tool, step.call.step_key) not in listed:
             findings.append(_missing(saga, step))
@@ -443,6 +449,7 @@ def _reopened(finding: Finding, saga: RecordedSaga | None) -> RecordedStep:
     changes = {
         # The saga recorded a refusal, but the provider lists the effect.
         "outcome": Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome,
+        # With no undo due, and no late request to look for, the step waits for an operator's decision.
         "compensation": Compensation.NONE,
         "check": None,
         "stray_attempt": False,

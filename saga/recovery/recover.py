@@ -67,6 +67,7 @@ class RecoveryAction(Enum):
 
 def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
     """Decide what a saga needs to reach its end."""
+    # After a restore, no undo may start by itself. But the residuals workflow has to run, to wait for the person.
     if snapshot.held:
         return RecoveryAction.RESUME_RESIDUALS if snapshot.residuals in CUT_OFF else RecoveryAction.NONE
 
@@ -86,11 +87,13 @@ def _has_handed_over_rollback(snapshot: SagaSnapshot) -> bool:
 
 def _decide_for_later_workflows(snapshot: SagaSnapshot) -> RecoveryAction:
     """Decide for a saga that needs no rollback. Its history may be gone: a saga can be revoked from its record."""
+    # A revocation has begun, and was terminated, has timed out or has failed.
     if snapshot.revocation not in {None, WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED}:
         return RecoveryAction.RESUME_REVOCATION
     if snapshot.residuals in CUT_OFF:
         return RecoveryAction.RESUME_RESIDUALS
 
+    # A saga publishes ``needs_attention`` before it starts its residuals workflow, and may be terminated in between.
     closed_before_handover = snapshot.saga is not WorkflowExecutionStatus.COMPLETED and snapshot.residuals is None
     if snapshot.state is SagaState.NEEDS_ATTENTION and closed_before_handover:
         return RecoveryAction.HOLD_RESIDUALS
@@ -161,6 +164,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         planned_irreversible=await _planned_irreversible(client, saga_id, snapshot.workflow_type, tools),
     )
     reason = f"the saga's workflow was {status}"
+    # ``slim`` drops large arguments and results, which the undos then read from the histories.
     start = UndoSagaInput(saga_id=saga_id, why=lost, reason=reason, steps=slim(steps), options=options)
     # A saga that was recovered, reset and terminated again is recovered again.
     again = snapshot.recovery is WorkflowExecutionStatus.COMPLETED

@@ -1,4 +1,9 @@
-"""Client-side operations on residuals: hand steps to the residuals workflow, send decisions, and await the result."""
+"""Client-side operations on residuals: hand steps to the residuals workflow, send decisions, and await the result.
+
+A *residual* is an effect that may remain although its saga did not commit. ``residuals/<saga id>`` *holds* it until it
+is undone, or an operator has decided. A call that got no answer may still take effect, so its step is *watched* for a
+while after its undo: each *check* repeats that undo.
+"""
 
 import asyncio
 import uuid
@@ -37,9 +42,10 @@ class ResidualsUnresponsive(CountermandError):
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:
     """Add steps to a saga's residuals workflow, starting it if it is not running."""
+    # ``slim`` drops large arguments and results, which the undos then read from the histories.
     steps = slim(residuals.steps)
-    held = await was_held(client, residuals.saga_id)
-    if held:
+    was_restored = await was_held(client, residuals.saga_id)
+    if was_restored:
         # After a restore, only a person may start an undo, whatever is learned about the steps.
         real_steps = [for_a_person(step) for step in steps if step.tool != AFTER_BACKUP.name]
         # The placeholder for what the saga did after the backup keeps the rollback from ending by itself.
@@ -50,7 +56,7 @@ async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) ->
         residuals.model_copy(update={"steps": steps}),
         id=f"{RESIDUALS}{residuals.saga_id}",
         task_queue=task_queue,
-        memo={RESTORED: True} if held else None,
+        memo={RESTORED: True} if was_restored else None,
         start_signal="countermand.reopen",
         start_signal_args=[steps],
     )
@@ -75,6 +81,7 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
     if signer is not None:
         signature = sign(decision.signed_content(saga_id), signer)
         decision = decision.model_copy(update={"signature": signature})
+    # If the workflow was terminated, the operator need not wait for the janitor to resume it.
     await resume_residuals(client, saga_id)
     await _check_worker(client, saga_id)
 
@@ -124,6 +131,7 @@ async def settled_or_watching(client: Client, report: SagaReport, *, checked: bo
         if checked and not all(residual.checked for residual in watched):
             return False
         soon = datetime.now(UTC) + SHORT_WAIT
+        # A watch that ends soon is waited for. One that has no end yet has not begun, and counts as long.
         return any(residual.watched_until is None or residual.watched_until > soon for residual in watched)
 
     return await _follow_rollback(client, report, until=has_long_watch)

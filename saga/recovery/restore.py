@@ -5,6 +5,8 @@ Temporal shows the order open again: continuing it could ship twice, and undoing
 a workflow did after the backup is unknown, so a person has to decide.
 
 Nothing here needs a worker or the code of a tool, and every part can be repeated.
+
+To *hold* a saga is to give its steps to its residuals workflow, in a form in which no undo runs until a person decides.
 """
 
 import asyncio
@@ -103,6 +105,7 @@ async def check_no_workers(client: Client, task_queue: str) -> None:
 
     for queue, task in zip(queues, tasks, strict=True):
         async for event in task.fetch_history_events():
+            # Only a workflow task that a worker has taken has an identity.
             if worker := event.workflow_task_started_event_attributes.identity:
                 raise CountermandError(
                     f"process {worker} still serves the task queue {queue!r}: stop all workers and applications, "
@@ -173,7 +176,9 @@ def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str
         return False
     if run.workflow_type == "ChatSession" and run.id not in sessions_in_saga:
         now = run.raw_description
+        # The conversation is running a turn, or has a message that no worker has handled yet.
         return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
+    # A workflow whose saga has ended only has its audit entries left to write.
     return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
 
 
@@ -197,12 +202,14 @@ async def _hold(client: Client, saga_id: str) -> None:
     recorded = await all_steps(client, saga_id)
     closed = await read_closed(client, saga_id, execution)
     handed_over: list[RecordedStep] = []
+    # That workflow is about to be replaced. It may have received steps, such as a late effect, that are nowhere else.
     if workflows[-1].id.startswith(RESIDUALS):
         handed_over = await _handed_over(client, workflows[-1].id, recorded)
 
     if recorded:
         first_call = recorded[0].call
     else:
+        # The saga had made no call in the backup, but may have since. The placeholder needs only its ids and its owner.
         owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
         first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
     placeholder = after_backup(first_call)

@@ -201,6 +201,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
 
     # Without a worker to answer the query, the record still has the cause and the residuals.
     ending = report or await _record_in_state(client, saga_id, state)
+    # A report made from the record also says whether the saga was cancelled. An open saga has no record yet.
     if report is None and state is not None and state is not SagaState.OPEN:
         report = await _recorded_report(client, saga_id, state)
 
@@ -242,8 +243,8 @@ async def _record_in_state(client: Client, saga_id: str, state: SagaState | None
 def _corrected_by(report: SagaReport, steps: Iterable[RecordedStep]) -> list[RecordedStep]:
     """Add to the steps from the histories what only a workflow's report knows.
 
-    No history shows that a person has vouched for an undo, that an undo is no longer retried, or that a presumed
-    refusal was confirmed.
+    No history shows that an operator has undone a step by hand (``vouched_by``), that an undo is no longer retried, or
+    that an error which probably had no effect counts as a refusal once its undo has run.
     """
     vouched = {step.key: step for step in report.steps if step.vouched_by}
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED}
@@ -257,6 +258,7 @@ def _corrected_by(report: SagaReport, steps: Iterable[RecordedStep]) -> list[Rec
             return step.model_copy(update=changes)
         if key in failed:
             return step.model_copy(update={"compensation": Compensation.FAILED})
+        # The history shows an unknown outcome, and an undo that ran as a precaution. The report has the refusal.
         if key in refused and not step.in_effect:
             return step.model_copy(update={"outcome": Outcome.REFUSED})
         return step
@@ -285,6 +287,7 @@ async def _recorded_report(client: Client, saga_id: str, state: SagaState) -> Sa
     with suppress(CountermandError):
         recorded = await _from_record(client, saga_id)
         if recorded.state is state:
+            # The caller reads the steps from the histories.
             return recorded.as_report().model_copy(update={"steps": ()})
     return None
 
@@ -309,6 +312,7 @@ async def _from_record(client: Client, saga_id: str) -> SagaDetail:
 async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | None:
     """Read a saga from its histories, or else its record; None if it has neither."""
     executions = await workflows_of(client, saga_id)
+    # The residuals workflow may outlive the saga's other histories, but it does not show the whole saga.
     has_history = any(not execution.id.startswith(RESIDUALS) for execution in executions)
     closed = None if has_history else await read_closed(client, saga_id)
     if not executions and closed is None:
@@ -322,10 +326,12 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     state = closed.state if closed else None
     if other_runs:
         state = other_runs[-1].typed_search_attributes.get(SAGA_STATE)
+    # A record that lists residuals stands in for their workflow, unless Temporal still has that.
     residuals = closed.state if closed and closed.residuals else None
     if residuals_run:
         residuals = residuals_run.typed_search_attributes.get(SAGA_STATE)
 
+    # A saga that was held after a restore has a placeholder step, which its record keeps after the histories are gone.
     held = closed is not None and any(step.tool == AFTER_BACKUP.name for step in closed.steps)
     if not held and residuals is not None:
         held = await was_held(client, saga_id)

@@ -34,7 +34,10 @@ GRACE_PERIOD = timedelta(seconds=30)
 """How long a workflow may run before it is examined, and how long its task may wait for a worker."""
 
 _DELIVERIES = (AUDIT, NOTIFY)
-"""Id prefixes of workflows that count as stuck while their activity fails. For a late result, failing is normal."""
+"""Id prefixes of workflows that count as stuck while their activity fails.
+
+The workflow of a late result is not among them: its activity fails on purpose until its saga has ended.
+"""
 
 _OTHER_TYPES = ("ChatSession", "SessionTurn", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
 """Countermand's workflows without the search attribute ``SagaState``."""
@@ -141,10 +144,12 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
         return stuck(cause, f"its workflow task failed {task.attempt - 1} times: {why}")
 
     waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
+    # Without a pending task the time is unset, and reads as 1970.
     if task.HasField("original_scheduled_time") and waited > grace_period:
         detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
         return stuck(StuckCause.NO_WORKER, detail)
 
+    # A served turn sets this memo while it waits for a release that has a node or a tool which it needs.
     if missing := await execution.memo_value(HELD, ""):
         return stuck(StuckCause.RELEASE, f"it is held, because {missing}")
     if detail := await _why_undelivered(client, execution):
@@ -290,12 +295,14 @@ def _why_not_undoable(step: RecordedStep, tools: Toolset) -> str:
     except ValueError as error:
         return f"its arguments are no longer valid: {as_one_line(error)}"
 
+    # ``UNRECORDED`` stands for a result that could not be stored. An undo by key can do without the result.
     undo_reads_result = step.result not in (None, UNRECORDED) and not tool.undoes_by_key
     if not undo_reads_result:
         return ""
     try:
         result = load_recorded(tool.result, step.result)
         if tool.restore is not None:
+            # This converts the result to the type that the tool's function returns, and raises if it does not fit.
             tool.restore(result)
     except (ValueError, ToolError) as error:
         return f"its result can't be read: {as_one_line(error)}"

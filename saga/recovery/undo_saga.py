@@ -58,6 +58,7 @@ class Lost(Frozen):
     closed_as: str = Field(description="The status of the saga's workflow, in lower case.")
     found: SagaState = Field(description="The saga's state when its workflow closed.")
     run_id: str = Field(default="", description="The newest run of the saga's workflow when its histories were read.")
+    # For a fixed plan, its number of irreversible steps. If all of them are done, the recovery can commit the saga.
     planned_irreversible: int | None = None
 
 
@@ -123,6 +124,7 @@ class UndoSaga:
         return await self._revoke(start, start.why)
 
     async def _recover(self, start: UndoSagaInput, why: Lost) -> SagaReport:
+        # ``run_id`` is empty if a new saga has taken over the id. A newer run is then expected, and is no reset.
         if why.run_id and await reset_since(start.saga_id, why.run_id):
             message = f"{start.saga_id} was reset: nothing was undone"
             raise ApplicationError(message, type="SagaReset", non_retryable=True)
@@ -132,7 +134,7 @@ class UndoSaga:
         """Undo a committed saga, and tell its conversation, whose model would still believe in the effects."""
         report = await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=start.reason))
         session = start.steps[0].call.session
-        # A conversation knows of the revocations that its own turns have requested.
+        # A conversation knows of the revocations that its own turns have requested. ``by`` then begins with its name.
         if session is not None and not why.by.startswith(f"{session}/"):
             with suppress(FailureError):  # The conversation may have ended.
                 await workflow.get_external_workflow_handle(session).signal(SETTLED, report)
@@ -182,6 +184,7 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
         for description in (request.details.tool, *request.details.script_tools):
             tool = description.as_tool()
             described[tool.name] = tool
+    # ``recorded`` looks tools up by name, only to read and undo their steps.
     return Toolset(recorded=lambda name: described.get(name) or clients_tools.find(name))
 
 
@@ -288,6 +291,7 @@ async def _start_revocation(client: Client, saga_id: str, why: Revoked, reason: 
     earlier = await describe_workflow(client, f"{REVOKE}{saga_id}")
     # If the saga's id was used again, the earlier revocation belongs to the saga that had the id before.
     again = earlier is not None and await predates_saga(client, earlier, saga_id)
+    # ``slim`` drops large arguments and results, which the undos then read from the histories or the record.
     start = UndoSagaInput(saga_id=saga_id, why=why, reason=reason, steps=slim(steps), options=options)
     return await start_undo(client, start, saga.task_queue, again=again)
 
@@ -338,6 +342,7 @@ async def _state_at_close(client: Client, saga_id: str) -> SagaState | None:
     is_recovering = recovery is not None and recovery.status is WorkflowExecutionStatus.RUNNING
     if saga.status is not WorkflowExecutionStatus.RUNNING and not is_recovering:
         return final_state(saga, recovery)
+    # A saga answers its commit before its workflow has written the audit entries and closed.
     if final_state(saga, None) in LASTING:
         advice = "it has committed, so try again once a worker has ended it"
     else:
