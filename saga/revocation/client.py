@@ -95,6 +95,7 @@ async def start_preview(client: Client, selection: Selection, *, actor: str) -> 
     await _await_records(client, selection)
     selection = await resolved(client, selection)
     cursor = Cursor(ended=datetime.now(UTC))
+    # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
         raise NotRevocable(f"no committed saga is left to take back ({selection})")
@@ -190,12 +191,14 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
             raise NotRevocable(f"there is no preview {job_id!r}: it may have expired")
         if run.status is WorkflowExecutionStatus.COMPLETED:
             return await handle.result()
+        # The job continues as a new run after each page, so that status is no failure.
         if run.status not in {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}:
             await _raise_failure(client, job_id)
 
         try:
             return await handle.query(RevocationJob.status, rpc_timeout=_QUERY_TIMEOUT)
         except RPCError as error:
+            # Waiting gains no permission. Any other error may pass, as when a worker is starting.
             if error.status is RPCStatusCode.PERMISSION_DENIED or datetime.now(UTC) > deadline:
                 raise CountermandError(
                     f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
@@ -208,6 +211,7 @@ async def _raise_failure(client: Client, job_id: str) -> None:
     try:
         await client.get_workflow_handle(job_id).result()
     except WorkflowFailureError as error:
+        # If an activity has failed the job, the reason is the cause of Temporal's ``ActivityError``.
         cause = error.cause.__cause__ or error.cause
         raise NotRevocable(f"{job_id} has ended ({cause}): a new preview has the sagas that are left") from error
 

@@ -8,6 +8,9 @@ process's memory grows with the selection::
     revoking     look at each saga again, then revoke it            stores  <job>/report/1, 2, ...
 
 Each saga has its own revocation, ``UndoSaga``, which starts only once. So a job that is killed undoes nothing twice.
+
+To *look* at a step is to ask its tool what the undo would find now. A *mark* is a short digest that identifies an
+object, such as a row or a lock. ``four_eyes`` is the policy's rule that a person can't approve their own request.
 """
 
 import asyncio
@@ -167,6 +170,7 @@ class RevocationJob:
     @workflow.run
     async def run(self, given: JobInput) -> JobStatus:
         """Handle one page, and continue as a new run."""
+        # The preview has pages left.
         if given.cursor is not None:
             workflow.continue_as_new(await self._preview_page(given.cursor, given.forecast))
 
@@ -174,6 +178,7 @@ class RevocationJob:
             # A preview with nothing to undo does not wait.
             within = VALID_FOR if self._status.to_undo else timedelta()
             await wait_until(lambda: self._status.phase is not Phase.PREVIEWED, within=within, summary="a confirmation")
+        # The preview has expired, was discarded, or has nothing to undo.
         if self._status.confirmation is None:
             self._set(phase=Phase.UNCONFIRMED)
             return self._status
@@ -280,6 +285,7 @@ class RevocationJob:
         # The newer sagas have been dealt with, so this look needs no forecast of their undos.
         line = Forecaster().judge(saga, await _look_at(saga))
         status = self._status
+        # Only a confirmed job gets here. The second test is for the type checker.
         if line.prospect is not Prospect.UNDO or status.confirmation is None:
             return line
 
@@ -351,8 +357,9 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
         PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
         result_type=Outlook,
         summary=f"step {step.no} of {saga.id}",
-        # An activity with a named queue would bypass the rate limit of its tool's provider.
+        # Only an activity that names no queue is routed to that of its tool's provider, which has the rate limit.
         task_queue=None if is_own_queue else saga.task_queue,
+        # This job's own queue has a worker. Another application's may have none, and the look would wait forever.
         schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
         start_to_close_timeout=CALL_TIMEOUT,
         retry_policy=_LOOKS,

@@ -3,6 +3,10 @@
 An undo finds what the undos before it have left. Say two chosen sagas have set a title from "a" to "b", and then to
 "c". The older one now sees "c", which looks like a conflict. But the newer one is undone first, and leaves "b". So
 sagas are judged in the order of their undos, and a ``Forecast`` keeps what the undos so far will have done.
+
+A *look* is what a step's tool sees now (``Outlook``). It has a *cell* for each field that the call has changed, with
+three digests: the value before the call (``old``), after it (``ours``), and now (``current``). An *obstacle* is any
+other reason why the undo would stop. A *mark* is a digest that identifies an object.
 """
 
 from collections import Counter
@@ -277,6 +281,7 @@ def _judge_without_conflict(
     """
     if not look.has_looked:
         return _preview(step, Prospect.UNCHECKED, note=_CANNOT_LOOK, values=to_restore)
+    # The tool's probe no longer finds the effect, as after an undo by hand.
     if look.is_gone:
         return _preview(step, Prospect.GONE)
 
@@ -288,6 +293,7 @@ def _judge_without_conflict(
     if not look.cells:
         # There are no values to show, so the note says what the undo does.
         return _preview(step, Prospect.UNDO, note=step.undo or "")
+    # Each cell has its old value already.
     if not to_restore:
         return _preview(step, Prospect.GONE)
     return _preview(step, Prospect.UNDO, values=to_restore)

@@ -173,6 +173,7 @@ async def read_page(client: Client, selection: Selection, cursor: Cursor, *, lim
     last_read = places[0]
     for place in places:
         last_read = place
+        # The record may have been deleted since it was listed.
         if record := await read_closed(client, place.saga, place.execution):
             sagas.append(_chosen(client, record, place))
             steps += len(record.steps)
@@ -215,8 +216,12 @@ def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
 
 
 def _chosen_step(step: RecordedStep, undo: str | None) -> ChosenStep:
-    """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name."""
+    """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name.
+
+    A ``mark`` is a digest that identifies such an object, so that sagas with an object in common are undone in order.
+    """
     locked = [mark(["lock", name]) for name in step.call.locks]
+    # With the empty set, only fields that are named like ids count, and none that the tool declares to be ids.
     returned_ids: list[JsonValue] = list(ids_in(step.result, set()))
     created = list(references_in(returned_ids))[:_MOST_REFERENCES]
     return ChosenStep(
