@@ -169,6 +169,7 @@ def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
     try:
         return Money.model_validate(step.result.get(tool.money_fields[0]))
     except ValidationError:
+        # The result was too large to record, or is from a release in which the tool had other fields.
         return None
 
 
@@ -232,6 +233,7 @@ def _default_summary(step: RecordedStep) -> str:
 
 
 def _is_named_like_id(field: str) -> bool:
+    # An ARN is the id of a resource at AWS.
     return field == "id" or field.endswith("_arn") or kind_of(field) is not None
 
 

@@ -120,6 +120,7 @@ async def read_overview(client: Client, scope: Principal) -> Overview:
 
 async def _running_sagas(client: Client, scope: Principal) -> list[_RunningSaga]:
     """Return each saga of a user or a tenant that has a running workflow."""
+    # A committed saga's workflow still runs while it writes the record.
     query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"
     runs = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_RUNNING)]
 

@@ -2,6 +2,8 @@
 
 A record holds the same arguments and results as the saga's history, so it gets the same protection: Countermand's
 envelope, and the user's own payload codec if the client has one.
+
+A record has two encrypted parts: its *line*, which lists show, and its *body*, which has all that the undos need.
 """
 
 from dataclasses import replace

@@ -6,6 +6,8 @@ A saga can close more than once. Say that it commits on Monday, and is revoked o
 - one *record*, with the latest state in plain text, by which lists are filtered and sorted;
 - its search *terms*, its ``once_per`` *claims*, and a share in the *count* for its hour and state.
 
+A closing's *seal* is its digest. The receipt signs it, and is itself a numbered *leaf* of the audit log.
+
 Writers run one at a time, so they can read a row and then change it without a race. The queries follow the indexes, so
 that a list reads little more than the rows that it returns.
 """
@@ -133,6 +135,7 @@ def _update_record(record: _Record, saga: ClosedSaga, connection: Connection) ->
         # The append of an earlier closing was retried, and arrives after that of a later closing.
         return
 
+    # A later closing, as by the residuals workflow, may not name the tool that caused the rollback.
     failed_tool = saga.failed_tool or record.failed_tool
     statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
     connection.execute(statement.filter_by(id=record.id))
@@ -153,6 +156,7 @@ def _add_closing(closing: Closing, record: _Record, connection: Connection, leaf
         started=record.started,
         decided=microseconds(saga.decided),
         state=saga.state.value,
+        # Without it, the signed digest would let anyone test guesses about a record that was erased.
         nonce=secrets.token_bytes(32),
         indexed=indexed.model_dump_json(),
         line=closing.line,
@@ -244,6 +248,7 @@ def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, sinc
     query = select(RecordRow.saga, RecordRow.execution, RecordRow.decided).where(
         RecordRow.state.in_(LASTING),
         RecordRow.decided.between(since, ended),
+        # Ids order the sagas that ended at the same time.
         or_(RecordRow.decided < ended, RecordRow.saga < saga_id),
     )
     query, _ = _filtered(query, scope, filters, is_rare_state=False)

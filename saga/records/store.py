@@ -5,6 +5,9 @@ later. So a saga that closes is copied to SQL, with all that its undos need. ``A
 transaction that appends the saga's audit entries, and ``Records`` reads it. ``statements.py`` describes the rows.
 
 Undos act on what a record says. So ``Records.find`` first checks the record against its signed audit receipts.
+
+A *closing* is what one of a saga's workflows has written to the record: a *line* for lists, and a *body* for undos. A
+saga id may be used again, and each use is an *execution* with a record of its own.
 """
 
 import asyncio
@@ -334,6 +337,7 @@ def records_of(client: Client) -> Records:
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
     """Build a closed saga's ``Closing``: its search terms, and its line, body and claims in envelopes."""
+    # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
     labels = {"thread": saga.thread, "build": saga.build, "queue": saga.task_queue.removesuffix(SWARM_QUEUE)}
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
     line = SagaLine(
@@ -394,7 +398,8 @@ async def append_closed(
     write_record = None
     if closed is not None:
         steps = [await _with_full_payloads(client, step) for step in closed.steps]
-        # The build of a later revocation says nothing about the saga's calls.
+        # Revocations select committed and kept sagas by the build that made their calls. Any other closing may come
+        # from a later workflow, on another build.
         build_of_calls = build if closed.state in LASTING else ""
         closed = closed.model_copy(update={"steps": tuple(steps), "task_queue": task_queue, "build": build_of_calls})
         write_record = partial(write, await prepare(client, closed))
