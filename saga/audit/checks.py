@@ -5,6 +5,9 @@ database, that entry's hash no longer is the third digest of the signed receipt,
 entry 3. ``verify.py`` runs these checks over a whole log, and adds the checks of the tree.
 
 Any row may have been written by an attacker, so a row that can't be parsed is a finding and not an exception.
+
+``chain.py`` explains receipts and leaves. A *closing* is what one workflow has written to a saga's record, and its
+*seal* is its digest, which the receipt of the same append signs.
 """
 
 from collections import Counter
@@ -367,6 +370,7 @@ def record_fault(
             return "a receipt of its record is unreadable"
         if fault := signature_fault(receipt, leaf, keyring):
             return f"a receipt of its record is not valid: {fault.message}"
+        # The other receipts of this saga id came without a record, or belong to another saga that had the same id.
         if receipt.record and receipt.record.execution == latest.execution:
             signed[leaf] = receipt.record
 

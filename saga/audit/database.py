@@ -1,4 +1,7 @@
-"""The log's tables, and how they are read as stored, without verifying anything."""
+"""The log's tables, and how they are read as stored, without verifying anything.
+
+``chain.py`` explains receipts, leaves, nodes and heads.
+"""
 
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
@@ -30,6 +33,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, reading
 from countermand.saga.storage.schema import Schema
 
+# SQLite numbers rows by itself only if their primary key has exactly the type INTEGER.
 _SERIAL = BigInteger().with_variant(Integer, "sqlite")
 
 _LEAVES_AT_ONCE = 1000

@@ -20,7 +20,7 @@ from countermand.saga.model.types import ANONYMOUS, Effect, Frozen, OnBehalfOf, 
 from countermand.saga.model.values import canonical
 
 HAS_LOG = "countermand.has_audit_log"
-"""The extern function that a worker with an audit log offers to its workflows."""
+"""Workflows find this name in ``workflow.extern_functions()`` if their worker has an audit log."""
 
 
 def digest(value: BaseModel | JsonValue) -> str:

@@ -1,4 +1,7 @@
-"""Exports the audit log: as receipts with inclusion proofs, or as events for a SIEM."""
+"""Exports the audit log: as receipts with inclusion proofs, or as events for a SIEM.
+
+``chain.py`` explains receipts, leaves and heads. An *inclusion proof* is the hashes that lead from a leaf to the root.
+"""
 
 import json
 from collections.abc import Callable, Iterable, Iterator

@@ -205,6 +205,7 @@ class AuditLog:
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
         with self._append_lock:
             written = self._write(batch, record)
+            # A repeated append has written nothing, so it has no head to keep or to publish.
             if self.watermarks and written.log_id and written.head:
                 self.watermarks.advance(written.log_id, written.head)
         if written.head is not None:
@@ -253,6 +254,7 @@ class AuditLog:
             connection.execute(insert(EntryRow), entry_rows)
 
             head = self._add_leaf(connection, leaf, leaf_hash(receipt_body), now)
+            # A log is identified by its first leaf, which this very append may have added.
             log_id = self.watermarks.identify(connection) if self.watermarks else None
             return _Written(receipt, head, log_id)
 

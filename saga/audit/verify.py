@@ -7,6 +7,9 @@ from the receipts. It then compares that tree with three things:
 - the stored nodes, from which proofs are made;
 - the heads that were published elsewhere. If the log has 100 receipts and a head of size 120 was published, the last 20
   were deleted together with their heads, or a backup was restored.
+
+``chain.py`` explains receipts, leaves and heads. A restore is *declared* by ``countermand admin restore``, which
+appends an entry that says so.
 """
 
 from collections.abc import Iterable, Mapping
@@ -232,11 +235,13 @@ class _Verifier:
 
         Taking such a number at its word would report every number before it as a deleted receipt.
         """
+        # A leaf whose receipt was deleted still has its node in the tree. Entries with neither count as inserted.
         has_only_entries = leaf.receipt is None and self._reader.node((0, leaf.number)) is None
         return has_only_entries or not 0 <= leaf.number < self._max_leaves
 
     def _add_missing_leaf(self, leaf: int) -> None:
-        # Use the stored hash in place of the receipt's, so that intact heads and nodes are not reported as well.
+        # Use the stored hash in place of the receipt's, so that intact heads and nodes are not reported as well. If
+        # that is gone too, any hash serves to keep the later leaves in their places.
         self.tree.append(self._reader.node((0, leaf)) or EMPTY_ROOT)
         self._report(FindingKind.RECEIPT_MISSING, "the receipt of this leaf is missing: it was deleted", leaf=leaf)
 
@@ -327,8 +332,10 @@ def sort_heads(
     for head in published:
         is_in_log = roots.get(head.size) == head.root
         if is_in_log:
+            # A head of this log that covers a restore's entry was signed after that restore.
             upcoming = [leaf for leaf in upcoming if leaf >= head.size]
 
+        # A lost head covers more leaves than the backup had, and was signed before the restore was declared.
         excusing: list[int] = [leaf for leaf in upcoming if head.size > leaf and head.time < restores[leaf].time]
         if excusing:
             lost[excusing[0]].append(head)
