@@ -85,6 +85,8 @@ def _open_tables(engine: Engine, schema: Schema, *, create: bool) -> None:
 def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
     """A write transaction, committed on exit. On PostgreSQL, only an ``exclusive`` one waits for the others.
 
+    A writer whose rows don't depend on other rows, as with a checkpoint or a sign-in, need not be exclusive.
+
     Raises:
         AuditError: The database is unavailable.
     """

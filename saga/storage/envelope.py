@@ -203,6 +203,7 @@ class Envelope:
             plain = inflater.decompress(compressed, self.max_bytes + 1)
         except zlib.error as error:
             raise Undecodable("a stored value can't be decompressed") from error
+        # Either the input has ended too early, or the output has reached the limit.
         if not inflater.eof:
             raise Undecodable(f"a stored value is cut off, or has more than {self.max_bytes:,} bytes")
         return plain

@@ -50,6 +50,7 @@ class SealedColumns:
                 outdated = select(*primary_key).where(_header_in(column) != envelope.header)
                 rows = connection.execute(outdated).mappings().all()
             for first in range(0, len(rows), _AT_ONCE):
+                # Each row is locked by itself, so on PostgreSQL this need not hold up the appends to the audit log.
                 with writing(self.engine, exclusive=False) as connection:
                     batch = _rekey_rows(column, rows[first : first + _AT_ONCE], envelope, connection)
                 yield batch

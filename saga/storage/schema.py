@@ -68,6 +68,7 @@ class Schema:
 
         config = Config(attributes={"connection": connection, "version_table": self.version_table.name})
         config.set_main_option("script_location", _escaped(MIGRATIONS))
+        # By default, Alembic would split a folder's path at spaces and commas.
         config.set_main_option("path_separator", "newline")
         config.set_main_option("version_locations", _escaped(self._migrations))
         with _migrating:
@@ -85,6 +86,7 @@ class Schema:
             )
 
         stored: str | None = connection.scalar(select(self.version_table))
+        # The version's table was created, but its row is not written yet. On MySQL, those are two transactions.
         if stored is None:
             return None
         if not stored.isdecimal() or int(stored) > self.version:
