@@ -20,6 +20,7 @@ def has_issuer(account: str) -> bool:
 def may_be_same_person(one: str, other: str) -> bool:
     """Whether two accounts have the same name, from whichever issuer.
 
-    Such accounts share no orders. But they don't count as four eyes, since one person may have both.
+    Such accounts share no sagas. But one person may have both, so under ``four_eyes`` neither may approve the other's
+    calls.
     """
     return _ISSUER_MARK.sub("", one).casefold() == _ISSUER_MARK.sub("", other).casefold()

@@ -1,4 +1,8 @@
-"""Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
+"""Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos.
+
+A *probe* asks a provider whether a call took effect. A ``snapshot`` is what the saga has read of the object that a call
+changes. ``left_out`` has the digests of arguments and a result that were too large to pass on.
+"""
 
 import re
 from datetime import timedelta
@@ -33,7 +37,7 @@ REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
 
 CONFLICT = "UndoConflict"
-"""The failure of an undo that has left something alone. Its detail is the ``Conflict``."""
+"""The failure of an undo that would have overwritten another party's change. Its detail is the ``Conflict``."""
 
 NOT_LOST = "NotLost"
 """The failure of an activity with ``if_lost``, whose process can't rule out that it has received the previous one."""
@@ -65,7 +69,7 @@ class StepInput(Frozen):
     """The input of a forward call, a read or a probe. With ``left_out``, a probe reads the rest from the history.
 
     Attributes:
-        repeated: The call was attempted before a reset of the workflow.
+        repeated: An earlier activity may have made the call: before a reset, or in a process that was lost.
         sending: For a call on the queue of a single process, how many activities it has had before this one.
         if_lost: The call must be made only if that process has not received the previous one of those activities.
     """
@@ -94,7 +98,7 @@ class CallFailure(Frozen):
     @property
     def partly_done(self) -> bool:
         """Whether the call may have had only part of its effect, so that a probe can't prove it complete."""
-        # With the kind ``limit``, the call was complete, and only its result could not be kept.
+        # With the kind ``limit``, the call was complete, and only its result could not be stored, say for its size.
         return self.outcome is Outcome.UNKNOWN and self.kind is not CauseKind.LIMIT
 
 

@@ -102,6 +102,8 @@ class NotStarted(NotCalled):
 class PresumedRefusal(ToolRefused):
     """An error that probably had no effect, though its tool does not declare it a refusal. An undo by key still runs.
 
+    An example is LangChain's ``ToolException`` without a cause. The undo is harmless if the call had no effect.
+
     ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
     """
 

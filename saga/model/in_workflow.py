@@ -20,6 +20,7 @@ def recorded_answer(question: str, *, answer: bool) -> bool:
     This lets workflow code act on something that may differ in a replay. A patch's marker records True, and no marker
     means False. Each question can be asked once.
     """
+    # A first execution records False by writing no marker. A replay ignores ``answer``, and looks for the marker.
     if not answer and not workflow.unsafe.is_replaying():
         return False
     # In a new run, ``patched`` writes the marker and returns True. In a replay, it returns whether the marker is there.
@@ -69,6 +70,7 @@ async def despite_late_heartbeats(execute: Callable[..., Awaitable[T]]) -> T:
     try:
         return await execute(heartbeat_timeout=HEARTBEAT_TIMEOUT)
     except ActivityError as error:
+        # A workflow that is being cancelled does not start the activity again.
         if not missed_heartbeat(error) or workflow.cancellation_reason() is not None:
             raise
     # Every attempt may have missed its heartbeat only because the worker is slow, so it now gets more time.

@@ -124,6 +124,7 @@ _silenced = ContextVar("silenced", default="")
 def masked(text: str) -> str:
     """Mask card numbers (by the Luhn check), API keys, and values that follow a secret's name."""
     text = _NUMBERS.sub(_without_cards, text)
+    # A match without claims is only a word that begins like a token.
     text = _JWT.sub(lambda token: SECRET if token["claims"] else token[0], text)
     text = _SECRET.sub(SECRET, text)
     text = _BEARER.sub(rf"\1{SECRET}", text)
@@ -177,6 +178,7 @@ def _without_secrets(text: str, secrets: Iterable[str]) -> str:
 def _without_cards(match: re.Match[str]) -> str:
     """Return a match of ``_NUMBERS`` with its card numbers masked."""
     text = match[0]
+    # An IBAN, a UUID or a long hexadecimal id, whose digits could pass the Luhn check by chance.
     if match["no_card"]:
         return text
     groups = [*_GROUP.finditer(text)]

@@ -84,6 +84,7 @@ def references_in(value: JsonValue) -> Iterator[str]:
             for item in value:
                 yield from references_in(item)
         case bool():
+            # A bool is no id, but would match ``int()`` below.
             pass
         case int() | str() if len(str(value)) <= _LONGEST_REFERENCE:
             # As a text, so that 17 and "17" refer to the same object.

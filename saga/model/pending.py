@@ -44,8 +44,9 @@ class Pending(Frozen):
     def of_step(self, tool: str, call: StepContext, now: datetime, earlier: PendingStep | None) -> PendingStep:
         """Build the ``PendingStep`` for this answer, keeping ``earlier``'s deadline if key and reference match."""
         if earlier is not None and earlier.key == call.key and earlier.reference == self.reference:
-            # The same request is still pending. If each check could move its deadline, the wait would never end.
+            # The same request is still pending. If each poll could move its deadline, the wait would never end.
             if not self.message:
+                # A poll's answer need not repeat the message and the URL that the user was given.
                 return earlier.model_copy()
             return earlier.model_copy(update={"message": self.message, "url": self.url})
 
@@ -55,6 +56,7 @@ class Pending(Frozen):
             step_no=call.step_no,
             tool=tool,
             key=call.key,
+            # Only an undo has a key that differs from its step's.
             undo=call.key != call.step_key,
             deadline=now + time_left,
             **self.model_dump(exclude={"deadline"}),

@@ -277,6 +277,7 @@ class Residual(Frozen):
 
     def for_customer(self) -> "Residual":
         """The residual without the error of its undo, which follows the first colon, and without others' values."""
+        # No other residual quotes an error or a conflict in its message.
         if self.conflict is None and self.status not in {ResidualStatus.FAILED, ResidualStatus.RETRYING}:
             return self
         return self.model_copy(update={"message": self.message.partition(": ")[0], "conflict": None})
@@ -425,6 +426,7 @@ def can_go_forward(report: SagaReport) -> bool:
     if report.state is not SagaState.NEEDS_ATTENTION or report.cause is None:
         return False
     was_ended_by_others = report.cause.kind in {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED}
+    # A kept saga has ended by its ``rollback`` option, and not because of its pivot.
     if report.cause.kept or was_ended_by_others:
         return False
     all_effects_are_certain = all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)

@@ -30,7 +30,7 @@ class Tracking:
     Attributes:
         before: Reads the object that the call is about to update. Raises ``ToolRefused`` if no undo could restore it.
         after: Also takes the call's result. It returns None if it can't see the call's effect.
-        write_stale: For ``check``: returns whether the provider rejects a write with an old version.
+        write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
     """
 
     after: Callable[[StepContext, BaseModel, BaseModel], Awaitable[Snapshot | None]]
@@ -61,6 +61,7 @@ class Tool(Generic[ArgsT, ResultT]):
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
+        free: Whether a tool without a ``price`` is known to cost nothing, as by ``cost="free"``.
         owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
         owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
@@ -146,7 +147,10 @@ class Tool(Generic[ArgsT, ResultT]):
 
     @property
     def fenced(self) -> bool:
-        """Whether an undo rules out a late effect, also if the call's outcome is unknown."""
+        """Whether an undo rules out a late effect, also if the call's outcome is unknown.
+
+        The provider must reject a call that arrives after its undo, and the undo must be able to run without a result.
+        """
         return self.guarantees.rejects_late_calls and self.undoes_by_key and self.effect is Effect.COMPENSABLE
 
     @property

@@ -172,6 +172,7 @@ class ToolsetInterceptor(client.Interceptor, worker.Interceptor):
 
 def tools_of(temporal: client.Client) -> Toolset:
     """The tools that a client was connected with, by which it reads histories; empty if there are none."""
+    # ``active_config`` includes what plugins have added.
     interceptors = temporal.config(active_config=True)["interceptors"]
     return next((carrier.tools for carrier in interceptors if isinstance(carrier, ToolsetInterceptor)), Toolset())
 
@@ -190,6 +191,7 @@ def served_tools() -> Toolset:
 
 def why_not_served(tool: AnyTool) -> str | None:
     """Return why a workflow can't call a tool, or None. Unless dynamic, it must be the object the worker serves."""
+    # A workflow builds a ``dynamic`` tool from a graph's description of it, so it is never the worker's own object.
     if tool.dynamic or any(tool is served for served in served_tools().with_former_names):
         return None
     served = served_tools().get(tool.name)

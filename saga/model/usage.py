@@ -59,6 +59,7 @@ class Usage(Frozen):
 
     def plus(self, more: Self) -> Self:
         """The sum of both."""
+        # If only one of the two has a known cost, that is the sum.
         cost = more.cost or self.cost
         if self.cost is not None and more.cost is not None:
             cost = ModelCost(amount=self.cost.amount + more.cost.amount, currency=more.cost.currency)

@@ -69,6 +69,7 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
 def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
     """Load a value that an earlier release may have stored. Raises ``ValueError`` if data would be lost or changed."""
     loaded = load(model, stored)
+    # ``round_trip=True`` leaves out computed fields.
     with_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=False)
     without_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=True)
 
