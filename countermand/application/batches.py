@@ -1,4 +1,7 @@
-"""Validates and runs the batches of ``Countermand.run_batch``."""
+"""Validates and runs the batches of ``Countermand.run_batch``.
+
+A batch is a list of requests, its *lines*. A *swarm* is the workflow that runs one saga for each line.
+"""
 
 import io
 import json
@@ -18,7 +21,10 @@ from countermand.saga.model.types import JsonObject
 
 
 def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence[Line]:
-    """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid."""
+    """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
+
+    The application's ``pack`` may define the fields that a line has.
+    """
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
     if isinstance(given, Path):
@@ -42,13 +48,15 @@ async def run_to_end(client: Client, lines: Sequence[Line], start: SwarmState, t
     batch_id = start.batch.id
     await swarms.start(client, batch_id, lines, start, task_queue=swarms.queue_of_swarms(task_queue))
     async for status, _ in swarms.watch(client, batch_id):
-        # A paused batch waits for a person, so waiting for its result could take forever.
+        # A batch has ``stopped`` if it has paused itself after too many failures. Once its running lines have ended,
+        # it waits for a person, so waiting for its result could take forever.
         is_paused = status.stopped and not status.running and status.ended < status.lines
         if is_paused:
             raise swarms.SwarmConflict(await _why_paused(client, status))
 
     end = await handle_of(client, batch_id).result()
     if end.waiting:
+        # The swarm has ended with lines that are left to run, which only a cancellation causes.
         raise swarms.SwarmConflict(f"batch {batch_id!r} was cancelled: see 'countermand swarm report {batch_id}'")
 
     # An attempt names its line by its place in the stored batch. A later attempt at a line replaces an earlier one.

@@ -35,11 +35,14 @@ class TransactionBlock:
     ) -> None:
         self._key = None if key is None else check_key(key)
         if key is not None and callable(options.principal):
-            # A key belongs to a principal, and is claimed on entry, when no graph has a runtime for that function.
+            # Each principal has its own keys, so claiming the key on entry needs the principal. But such a function
+            # reads the principal from LangGraph's ``Runtime``, which exists only once a graph runs in the block.
             raise TypeError(
                 "a block with an idempotency_key can't take a function as its principal: pass Principal(user=...)"
             )
 
+        # Inside another block or a wrapped graph, this block joins that saga. A task can outlive the block that has
+        # started it and still see that block's scope, so a finished transaction is not joined.
         outer = current_scope()
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             if key is not None:
@@ -67,6 +70,7 @@ class TransactionBlock:
     @property
     def is_repeat(self) -> bool:
         """Whether a block with the same ``idempotency_key`` has committed. Calls then return their recorded results."""
+        # ``first`` is the outcome of the earlier saga that has the key.
         return self._transaction.first is not None
 
     @property
@@ -93,6 +97,7 @@ class TransactionBlock:
         return state if isinstance(state, Finished) else Finished(None)
 
     def __enter__(self) -> Self:
+        # A block that is entered twice must not claim its key again before ``_enter`` raises the error.
         if self._key is not None and not self._entered:
             SyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
         return self._enter()
@@ -102,7 +107,8 @@ class TransactionBlock:
         transaction = self._transaction
         given = transaction.options.principal
         principal = given if isinstance(given, Principal) else ANONYMOUS
-        # A block has no input: its calls are compared one by one.
+        # A repeat of a run must have the same input. A block has no input, so the constant "block" stands for it, and
+        # the calls of a repeat are compared one by one instead.
         await transaction.claim(Request(key, transaction.engine.task_queue, principal, "block"), caller)
         if transaction.first is not None and transaction.first.is_paused:
             raise CountermandError(
@@ -156,6 +162,8 @@ class TransactionBlock:
         transaction.fail(error if is_failure(error) else None)
         transaction.active_runs.discard(self)
         if transaction.is_finished and error is None:
+            # Say that this block ran in a task for which the outer block did not wait. Returning normally would suggest
+            # that its calls have committed. If the saga was rolled back, ``check_open`` raises that, with the report.
             transaction.check_open()
             raise CountermandError(
                 f"saga {self.id} has ended before a block within it: wait for the inner transaction() before you "
@@ -175,8 +183,9 @@ def _raise_unless_committed(finished: Finished, error: BaseException | None) -> 
             raise finished.failure
         return
 
-    # Without a notice, the saga has committed or is still open. With only a flaw, such as a refused call, the block
-    # has ended normally, and its ``rollback`` option says to keep the effects.
+    # The notice says in words what was undone or kept. Without one, the saga has committed or is still open.
+    # With only a flaw, such as a refused call, the block has ended normally, and its ``rollback`` option says to keep
+    # the effects.
     if not finished.notice or finished.has_only_flaw:
         return
     # A cancellation or a ``KeyboardInterrupt`` must keep its type, and a ``SagaRolledBack`` has its report already.

@@ -110,10 +110,12 @@ class Countermand:
         self.settings = settings or Settings()
         self.activities = ToolActivities(Toolset(*tools))
         self.activities.listed = tuple(undo_context)
+        # A pack is a toolset that may name a graph. ``recorded`` finds the undos of tools that were not given here.
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self._given_tools = tools
         self._lease = lease
         self._resume_within = resume_within
+        # Fault injection, commands such as ``countermand worker``, and ``loading.py`` set these three before the start.
         self.interceptors: list[Interceptor] = []
         self.role = Role(metrics=metrics)
         self.graph_loop: GraphLoop | None = None
@@ -223,6 +225,7 @@ class Countermand:
             undeclared=undeclared,
             on_fork=on_fork,
             check=check,
+            # Budgets without any limit, as a team has by default, would only add a round trip to each model call.
             budgets=None if budgets == ModelBudgets() else budgets,
             may_end_early=may_end_early,
         )
@@ -400,7 +403,7 @@ class Countermand:
         from countermand.application.conversation import Conversation
         from countermand.runtime.client import options_of
 
-        served, chosen = self._graph_and_model(graph, model)
+        served, chosen_model = self._graph_and_model(graph, model)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> Chat:
@@ -409,7 +412,7 @@ class Countermand:
                 task_queue=self.task_queue,
                 session=name,
                 graph=served,
-                model=chosen,
+                model=chosen_model,
                 options=options_of(self.settings),
                 tenant=principal.tenant,
             )
@@ -417,6 +420,7 @@ class Countermand:
         return Conversation(connect, self._admitted, name, principal.user, is_named=bool(session))
 
     def _admitted(self) -> AbstractAsyncContextManager[bool]:
+        """Surround a request that starts a turn or a plan: it waits while Temporal is busy. Raises ``Overloaded``."""
         return self._running_engine().admitted()
 
     async def arun_plan(self, plan: Plan, *, idempotency_key: str | None = None) -> SagaReport:
@@ -485,7 +489,7 @@ class Countermand:
         from countermand.application.batches import read_lines, run_to_end
         from countermand.runtime.client import options_of
 
-        served, chosen = self._graph_and_model(graph, model)
+        served, chosen_model = self._graph_and_model(graph, model)
         checked = read_lines(lines, self.tools)
         if not served.takes_model and any(line.model for line in checked):
             raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
@@ -495,7 +499,7 @@ class Countermand:
         state = SwarmState(
             batch=split_into_pages(batch_id, checked).ref,
             graph=served,
-            model=chosen,
+            model=chosen_model,
             principal=principal,
             options=options_of(self.settings),
             concurrency=concurrency,
@@ -525,7 +529,7 @@ class Countermand:
         actor = f"operator:{checked_id('by', by)}"
         client = await self.client()
         for step in await all_steps(client, saga_id):
-            # A worker without the tool would never respond.
+            # This raises ``ToolMissing`` now. Otherwise the revocation would wait forever for a worker with the tool.
             tools_of(client).named(step.tool)
         return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
 
@@ -605,7 +609,7 @@ class Countermand:
 
     async def __aenter__(self) -> Self:
         await self.client()
-        self.activities.loop = asyncio.get_running_loop()
+        self.activities.loop = asyncio.get_running_loop()  # For async undos, also before this process begins a saga.
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -626,7 +630,7 @@ class Countermand:
             raise CountermandError(f"the graph {graph.name} has its own models: omit model=, or give it a TurnContext")
         model = with_absolute_paths(model)
         check_model_name(model, self.tools.models)
-        grant_model(model, self.settings.state_folder)
+        grant_model(model, self.settings.state_folder)  # Lets workers open the file of a model like ``script:PATH``.
         return graph, model
 
     def _begin(self, options: TransactionOptions) -> Transaction:
@@ -645,6 +649,7 @@ class Countermand:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
+        # A run that takes an earlier saga to its end, after that saga's pivot, has the report of that earlier saga.
         saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
         if not saga_id:
             return None
@@ -668,7 +673,7 @@ class Countermand:
         engine = _engines.acquire(self, key, parts, start)
         self._engine = engine
 
-        # The engine may be from an earlier run of the same script. Use its tools, but this run's context variables.
+        # The engine may be from an earlier run of a Streamlit script. Keep its tools, but use our ``undo_context``.
         engine.activities.listed = self.activities.listed
         self.activities = engine.activities
         self.tools = cast("Pack", engine.tools)

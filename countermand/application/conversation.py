@@ -18,7 +18,15 @@ _LOOK_EVERY = 2.0
 
 
 class Conversation:
-    """A session with a served graph; see ``Countermand.chat``. Any process can continue it by its ``session``."""
+    """A session with a served graph; see ``Countermand.chat``. Any process can continue it by its ``session``.
+
+    Args:
+        connect: Returns the session's client.
+        admitted: Surrounds the sending of a message, and delays it while Temporal is busy.
+        session: The conversation's id.
+        user: Who is speaking.
+        is_named: Whether the caller has chosen that id. Otherwise it is random, and a repeat would get another.
+    """
 
     def __init__(
         self,
@@ -67,6 +75,7 @@ class Conversation:
         saying: asyncio.Task[TurnTicket] | None = None
         try:
             async with self._admitted():
+                # An existing session keeps the policy and the model that it began with, so refuse one with others.
                 await chat.check_unchanged(self.session)
                 # A message may arrive although its sender is cancelled. The shield keeps the ticket, to stop that turn.
                 saying = asyncio.create_task(chat.say(message, idempotency_key))
@@ -74,6 +83,7 @@ class Conversation:
             return await _result(chat, ticket)
         except asyncio.CancelledError:
             if saying is None:
+                # The message was not sent, so there is no turn to stop.
                 raise
             ticket = await saying
             await chat.cancel(ticket, "its caller stopped waiting")

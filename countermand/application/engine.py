@@ -54,13 +54,15 @@ _RESTART_AFTER = timedelta(seconds=1)
 
 @dataclass(frozen=True, kw_only=True)
 class Role:
-    """The options of a process's workers, which ``countermand worker`` sets. See ``serving`` for the other attributes.
+    """The options of a process's workers, which ``countermand worker`` sets.
 
     Attributes:
         is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
         queues: None for a process that only runs graphs, and leaves their sagas to the workers of its task queue.
         build_id: Overrides that of the settings.
+        runtime: Temporal's runtime of a dedicated worker, with its log and its metrics.
         metrics: The address at which an application serves its metrics. A worker has a ``runtime`` instead.
+        patience: Seconds to keep trying to connect, for a process that may start before Temporal.
         shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
 
@@ -79,7 +81,7 @@ class ApplicationEngine(Engine):
     It connects only when ``client`` is first awaited, so a run without a saga needs no server.
 
     ``own_queue``, the task queue for this process's calls, is unversioned: Temporal limits the queues per version, and
-    sagas of any build must reach it. ``environment`` is empty if the application has an explicit name.
+    sagas of any build must reach it. A *build* is a version of the application's code; see ``runtime/deployment.py``.
 
     Attributes:
         deployment: The version of its workers, if it has a build id.
@@ -128,6 +130,7 @@ class ApplicationEngine(Engine):
             serve,
             tools,
             task_queue,
+            # One dynamic activity, which runs the undos and probes of any tool that a history names.
             activities=[activities.recorded],
             interceptors=interceptors,
             build_id=build_id,
@@ -159,7 +162,9 @@ class ApplicationEngine(Engine):
 
     def check_not_forked(self) -> None:
         """Raise ``ForkedAfterConnect`` in a process that was forked after the engine had connected."""
-        if self._pid != os.getpid() and self._serving is not None:
+        is_forked = self._pid != os.getpid()
+        # If the parent had not connected, the child is safe: it just starts an engine of its own.
+        if is_forked and self._serving is not None:
             raise ForkedAfterConnect
 
     @override
@@ -201,6 +206,7 @@ class ApplicationEngine(Engine):
         """Roll back the transactions that are still running, and stop the workers."""
         if self.running:
             self.submit(self._finish())
+            # ``_finish`` may take this long, and then ``_run`` as long again to end the tasks.
             self._thread.join(2 * (_EXIT_WITHIN.total_seconds() + self.drain_seconds))
 
     def _run(self) -> None:
@@ -226,6 +232,7 @@ class ApplicationEngine(Engine):
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
+                # A process without queues runs no rollbacks, and a dedicated worker is not a short script.
                 waits_for_others = self._role.queues is not None and not self._role.is_worker
                 if waits_for_others and self._is_connected():
                     await self._finish_others(self._client.result())
@@ -240,6 +247,7 @@ class ApplicationEngine(Engine):
         kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
         query = f"{running} AND {kinds} AND SagaState = 'compensating'"
         async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
+            # An ``UndoSaga`` may also be the revocation of a committed saga, which no dead process has left behind.
             if not saga.id.startswith(REVOKE):
                 await client.get_workflow_handle(saga.id).result()
 
@@ -262,12 +270,15 @@ class ApplicationEngine(Engine):
     async def _run_workers(self) -> None:
         """Connect, start all workers, hand the client to those who wait for it, and run until cancelled."""
         async with self._serve_tools() as client, self._serve_shared():
+            # This is the ``CountermandPlugin``, whose prices, rate and checkpointer the user's graphs share.
             plugin: Any = client.config()["plugins"][0]
             self.measure_with(client)
             self.prices = plugin.graphs.prices
             self.model_rate = plugin.graphs.model_rate
             self.checkpoints = plugin.conversations.checkpointer
             self.options = await asyncio.to_thread(self._read_options)
+            # Two installations can have the same default name but different databases. So each step then records its
+            # working folder and variables like DATABASE_URL, and only a process with the same ones undoes the step.
             self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
 
             if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
@@ -282,6 +293,7 @@ class ApplicationEngine(Engine):
 
     async def _stand_by(self, client: Client) -> None:
         """Wait until cancelled. Meanwhile, activate this process's build if no other one takes new sagas."""
+        # A worker for swarms alone must not activate its build: new chats would then go to a build without a worker.
         if self.deployment is None or self._role.queues == "swarms":
             await asyncio.Event().wait()
         else:
@@ -296,7 +308,9 @@ class ApplicationEngine(Engine):
         for name, graph in self._graphs.items():
             plugin_of(client).graphs.add(name, graph)
             queue = queue_of_runs(self.task_queue, name)
-            if queue not in self.before_exit:
+            # ``before_exit`` has the function that stops each running worker, under the worker's queue.
+            has_worker = queue in self.before_exit
+            if not has_worker:
                 worker = graph_worker(client, queue, deployment=self.deployment, drain=drain)
                 working = asyncio.create_task(worker.run())
                 self.before_exit[queue] = partial(_stop, worker, working)
@@ -352,6 +366,7 @@ class Engines:
     def _close_idle(self, task_queue: str) -> None:
         """Close the unused engines of a task queue. A script leaves one each time that it declares its tools again."""
         for engine in list(self._recipes):
+            # ``used`` has the tools that this engine has called, and that it may still need for an undo.
             is_idle = not (engine.owners or engine.transactions or engine.activities.used)
             if engine.task_queue == task_queue and is_idle:
                 del self._recipes[engine]

@@ -39,6 +39,8 @@ _CLOSE_WITHIN = 10.0
 
 
 class _Entry(BaseModel):
+    """A graph in ``langgraph.json`` that is given as an object, and not only as its path."""
+
     path: str
 
 
@@ -81,13 +83,15 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
         graph = _build(graph, f"{module}:{attribute}", resources)
     if isinstance(graph, StateGraph):
         graph = cast("Any", graph).compile()
-    if not hasattr(graph, "get_subgraphs"):
+    is_compiled_graph = hasattr(graph, "get_subgraphs")
+    if not is_compiled_graph:
         raise CountermandError(f"{module}:{attribute} is neither a graph, nor a function that returns or yields one")
 
     sagas = _application_of(graph, module)
     if is_factory:
         sagas.graph_loop = _loop_of_factories()
-    if graph is not imported:
+    was_built_here = graph is not imported
+    if was_built_here:
         _add_tools(sagas, graph)
     return sagas, graph, name
 
@@ -98,6 +102,7 @@ def _add_tools(sagas: Countermand, graph: ChatGraph) -> None:
     That is safe, because the graph is built for no request, so its tools belong to no user.
     """
     new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
+    # ``add`` refuses a tool that needs the connections of its toolset's lifespan.
     sagas.add(*(tool for tool in new if not has_lifespan(tool)))
 
 

@@ -135,7 +135,7 @@ def _digest(data: bytes) -> str:
 
 
 def _as_id(name: str) -> str:
-    """Make a name valid for ``name=``, by which an application can keep it."""
+    """Make a default name a valid id, so that the user can pass it as ``name=`` to keep the same task queue."""
     valid = re.sub(r"[^A-Za-z0-9._-]", "_", name)
     if valid == name and len(name) <= LONGEST_ID:
         return name
