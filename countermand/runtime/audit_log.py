@@ -1,4 +1,8 @@
-"""Opens the audit log, the saga records and the checkpoints at the locations that the settings name."""
+"""Opens the audit log, the saga records and the checkpoints at the locations that the settings name.
+
+The log stores only digests of a saga's data, each under a *salt* of that saga. The salts have a database of their own,
+so that deleting one erases the data although the log can't be changed.
+"""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -43,7 +47,7 @@ def open_records(settings: Settings) -> Records:
     open_once = cache(partial(open_database, location, LOG_SCHEMA, create=False))
 
     def database() -> Engine | None:
-        # Only a worker creates the SQLite file, and it may do so after this client has connected.
+        # By default the database is a SQLite file, which a worker may create only after this client has connected.
         if not settings.audit_database and not Path(location).exists():
             return None
         return open_once()

@@ -59,6 +59,7 @@ async def connect(
         EncryptionError: There is no payload key, and the settings don't allow that.
     """
     settings = settings or Settings()
+    # The user's TEMPORAL_* variables are for a real cluster. Its TLS would make a connection to these servers fail.
     is_local = endpoints.embedded or settings.test_server
     profile: ClientConnectConfig = {} if is_local else load_profile(settings)
     converter = await asyncio.to_thread(configured_converter, settings)
@@ -85,11 +86,13 @@ def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
     """Return a plugin that attaches the tools and the records to a client, for ``tools_of`` and ``records_of``."""
     from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
 
+    # These interceptors only carry the objects: a client has no other place for them.
     return SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
 
 
 def _check_encrypted(client: Client, endpoints: Endpoints, settings: Settings) -> None:
     """Refuse to use external servers without a payload key, unless the settings explicitly allow that."""
+    # Embedded servers create their own key, and a test server holds no real data.
     may_be_plain = endpoints.embedded or settings.test_server or settings.accept_plain_payloads
     if client.data_converter.payload_codec is None and not may_be_plain:
         raise EncryptionError(

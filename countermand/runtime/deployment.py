@@ -116,6 +116,7 @@ def _deployment_name(task_queue: str) -> str:
 def upgrading_runner(runner: WorkflowRunner | None) -> WorkflowRunner:
     """Return a workflow runner for a versioned worker, which lets long-lived workflows move to the current build."""
     if isinstance(runner, SandboxedWorkflowRunner):
+        # The sandbox stays: ``runner_class`` is the runner that it uses inside.
         return dataclasses.replace(runner, runner_class=_LongLivedUpgrade)
     return _LongLivedUpgrade()
 
@@ -195,7 +196,8 @@ async def _activate_if_unserved(
         return
 
     request = _activation(client, task_queue, build_id)
-    # Temporal would refuse a build that lacks one of the current build's queues. But that queue has no worker now.
+    # Temporal would refuse a build that lacks one of the current build's queues, such as that of a removed provider.
+    # But the current build has no worker, so that queue loses nothing.
     request.ignore_missing_task_queues = True
     await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
     if current:
@@ -254,7 +256,8 @@ async def adopt(client: Client, task_queue: str) -> list[str]:
         request = UpdateWorkflowExecutionOptionsRequest(
             namespace=client.namespace,
             workflow_execution=WorkflowExecution(workflow_id=workflow_id),
-            # Not pinned to the current build: its residuals would inherit that, and keep the build from draining.
+            # Don't pin the saga to the current build. Its ``ResidualsWorkflow``, which may wait long for an operator,
+            # would inherit the pin, and keep that build's workers from stopping after the next release.
             workflow_execution_options=WorkflowExecutionOptions(
                 versioning_override=VersioningOverride(auto_upgrade=True)
             ),
@@ -341,6 +344,7 @@ async def _has_worker(client: Client, task_queue: str, build_id: str | None = No
             priority=Priority(priority_key=1),
         )
     except WorkflowFailureError:
+        # No worker has taken the workflow, so it has timed out.
         return False
     return True
 

@@ -3,8 +3,10 @@
 No transaction spans these stores, so two rules make an erasure safe:
 
 - It first checks that all the user's work has ended. An open saga still needs its history in order to roll back.
-- It deletes last what it finds the rest by: the workflows that Temporal lists under the user's name. So an erasure that
-  was interrupted can simply be repeated.
+- It finds everything through the workflows that Temporal lists under the user's name, and deletes those last. So an
+  erasure that was interrupted can simply be repeated.
+
+The audit log can't be changed. It has only digests of a saga's data, under a *salt* of that saga, which is deleted.
 """
 
 import asyncio
@@ -96,6 +98,7 @@ async def forget(
     ended = await _ended_runs(client, owner, sagas, swarms)
 
     await _erase_from_redis(redis, tenant, sessions)
+    # With the setting ``record_runs``, a saga's input and model answers are stored as one more thread.
     recordings = [RECORDING + saga for saga in sagas]
     await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *recordings])
     had_salt = await _delete_salts(salts, sagas)
@@ -168,6 +171,8 @@ async def _ended_runs(
     """Return the newest run of each workflow of the sagas and the batches. Raises ``NotErased`` unless all ended."""
     workflow_ids = {run.id for run in swarms}
     for saga in sagas:
+        # The saga's own workflow, its recovery, its revocation and its residuals. Each may have started one more
+        # workflow, which retries its append to the audit log.
         for workflow_id in workflow_ids_of(saga):
             workflow_ids.add(workflow_id)
             workflow_ids.add(AUDIT + workflow_id)
@@ -179,7 +184,7 @@ async def _ended_runs(
     for run in runs:
         await _check_ended(client, run)
 
-    # Another user may have used an id again.
+    # Another user may have used an id again, and that run must stay. A saga's helpers may have no owner.
     owned = [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)]
     return owned + deliveries
 
@@ -189,7 +194,8 @@ async def _check_ended(client: Client, run: WorkflowExecution) -> None:
     if run.status is WorkflowExecutionStatus.RUNNING:
         raise _still_open(run.id)
     if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
-        # The workflow closed before its saga ended. Unless a recovery has finished the saga, it needs this history.
+        # The workflow closed before its saga ended. A recovery still needs this history, unless it has finished the
+        # saga already, or there is no step to undo.
         saga = await read_recorded_saga(client, saga_id_of(run.id))
         if saga and saga.steps and saga.state in UNFINISHED:
             raise _still_open(saga.id)
@@ -215,7 +221,7 @@ def _still_open(name: str) -> NotErased:
 async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[_Run]:
     """Return the workflows that store the batches' lines, except those that another user's batch also uses.
 
-    A page's id is a digest, so two users who have run the same batch can share its pages.
+    The lines are stored in *pages*. A page's id is a digest, so two users who have run the same batch can share them.
     """
     runs_of_others: list[WorkflowExecution] = []
     for swarm_id in {run.id for run in swarms}:

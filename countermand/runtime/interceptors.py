@@ -62,7 +62,7 @@ class BlockedLoopWatch(Interceptor):
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Watch the current loop while a worker runs; workers share the thread."""
+        """Watch the current loop while a worker runs. The first worker starts the thread, and the last stops it."""
         if not self._workers:
             self._stop = threading.Event()
             threading.Thread(target=self._watch, args=(asyncio.get_running_loop(), self._stop), daemon=True).start()
@@ -88,8 +88,10 @@ class BlockedLoopWatch(Interceptor):
         has_warned = False
         while not responded.wait(_INTERVAL):
             if not loop.is_running() or not self._running:
+                # A loop that has stopped will never respond, and without activities no heartbeat is due.
                 return
             is_long = time.monotonic() - pinged_at >= _WARN_AFTER
+            # This is None if a plain callback blocks the loop, and there is then no name to report.
             blocking_task = asyncio.current_task(loop)
             if is_long and blocking_task and not has_warned:
                 has_warned = True
@@ -116,7 +118,8 @@ class _TrackRunning(ActivityInboundInterceptor):
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         info = activity.info()
-        # The heartbeats of the application's own activities may carry details, which ours would erase.
+        # The heartbeats of the application's own activities may carry details, which ours would erase. And an activity
+        # without a heartbeat timeout survives a blocked loop anyway.
         is_ours = input.fn.__module__.startswith(_OUR_PREFIX)
         if not is_ours or not info.heartbeat_timeout:
             return await super().execute_activity(input)
@@ -179,6 +182,7 @@ class _PlannedSagaStarts(OutboundInterceptor):
         if plan is not None:
             # A start that is repeated, say after a lost response, must not place the order twice.
             input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
+        # A caller may pass the plan as plain JSON, or choose its own attributes. The saga then publishes ours itself.
         if isinstance(plan, Plan) and input.search_attributes is None:
             input.search_attributes = initial_state(plan.options, plan.principal)
         return await super().start_workflow(input)

@@ -8,6 +8,8 @@ After a new key was put first in the list, three kinds of data still need the ol
   started after it has only the new key, so the old one can go when no earlier workflow is left.
 
 Redis needs nothing: a value that can't be read is a miss.
+
+An *envelope* encrypts (*seals*) the values in SQL, with the same keys as the client's payloads.
 """
 
 import asyncio
@@ -125,7 +127,8 @@ async def read_key_use(client: Client, settings: Settings) -> KeyUse:
 async def renew_old_locks(client: Client, cipher: AesGcm) -> None:
     """Give a new history to each lock workflow that began under another key than the first.
 
-    Workers do this when they start, because a rotation without ``rekey`` would otherwise stop every call with a lock.
+    Workers do this when they start. A lock workflow never closes, so its history never expires. If the old key were
+    removed without ``rekey``, no worker could replay that history, and every call with a lock would wait forever.
     """
     runs: list[WorkflowHandle[Any, Any]] = []
     for shard in SHARDS:
@@ -201,7 +204,8 @@ def _sealed_columns(settings: Settings) -> Generator[list[SealedColumns]]:
         stack.callback(log.dispose)
         databases = [SealedColumns(log, SEALED_RECORDS)]
         location = checkpoints_location(settings)
-        if not isinstance(location, Path) or location.exists():
+        is_missing_file = isinstance(location, Path) and not location.exists()
+        if not is_missing_file:
             checkpoints = open_database(location, CHECKPOINT_SCHEMA, create=False)
             stack.callback(checkpoints.dispose)
             databases.append(SealedColumns(checkpoints, SEALED_CHECKPOINTS))

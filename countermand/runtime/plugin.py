@@ -155,6 +155,7 @@ class CountermandPlugin(SimplePlugin):
                 Janitor,
             ],
             activities=[
+                # Open sagas may know a renamed tool by its former name, so that name is served too.
                 *activities_of(served.with_former_names, step_watcher(feed) if feed else None).values(),
                 self.graphs.run_graph,
                 contexts.open_turn,
@@ -186,6 +187,7 @@ class CountermandPlugin(SimplePlugin):
                 InitialState(),
                 EmptyRequests(),
                 self._watch,
+                # These three kinds are interceptors so that code which has only a client or a workflow can find them.
                 *records,
                 *audit_writers,
                 *notifiers,
@@ -200,6 +202,7 @@ class CountermandPlugin(SimplePlugin):
         on_client = client.config()["plugins"] if client else ()
         on_worker = config.get("plugins", ())
         ours_on_client = [plugin for plugin in on_client if isinstance(plugin, CountermandPlugin)]
+        # A plugin that only the worker has would not set the data converter, and one that both have would apply twice.
         if ours_on_client != [self] or self in on_worker:
             raise ValueError(
                 "pass one CountermandPlugin to Client.connect(plugins=[...]), and none to Worker(...): "
@@ -215,6 +218,7 @@ class CountermandPlugin(SimplePlugin):
         if deployment and deployment.use_worker_versioning:
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
             config["unsandboxed_workflow_runner"] = upgrading_runner(config.get("unsandboxed_workflow_runner"))
+            # A saga's record names its build, so that an operator can revoke the sagas of a faulty release.
             for writer in self._audit_writers:
                 writer.build = deployment.version.build_id
         return config

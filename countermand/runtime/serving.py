@@ -62,6 +62,8 @@ async def serving(
         stack.push_async_callback(asyncio.to_thread, audit.close)
 
         cache = ContextCache(redis)
+        # These set context variables for the activities: where a session's facts are cached, which model files may be
+        # opened, and which sandbox runs scripts.
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
@@ -69,7 +71,8 @@ async def serving(
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
         model_rate = None
         if settings.model_rate is not None:
-            # A model call can wait longer for Redis than a read of the cache.
+            # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
+            # miss, but a timeout here would let a model call bypass the limit that all processes share.
             patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
             model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
 
@@ -95,6 +98,7 @@ async def serving(
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
 
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
+        # After a restore from a backup, a worker could undo sagas that are open in the backup, but have committed.
         await check_not_restored(client)
         if cipher is not None and len(cipher.key_ids) > 1:
             # There are several keys only while one is being retired.

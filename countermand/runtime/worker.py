@@ -92,6 +92,7 @@ async def run_workers(
 
     workers: list[Worker] = []
     if queues:
+        # Chats and swarms share the providers' queues, so a process for either kind serves them.
         for provider in providers_of(tools):
             queue = queue_of_provider(task_queue, provider)
             workers.append(worker_for(task_queue=queue, rate=provider_rates.get(provider)))
@@ -112,9 +113,12 @@ async def run_workers(
         workers.append(swarm_worker)
         turn_queues.append(swarms)
     if graph := pack_of(client).graph_name:
+        # The loaded tools name a graph of their own, as the demo's do. Every worker with these tools serves that graph.
         run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
         workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]
 
+    # The plugin enters these two for each of its workers. But a graph's worker has no plugin, and with ``queues=None``
+    # there is no other worker.
     async with tools_of(client).connected(), plugin_of(client).graphs.hosting(client), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
@@ -238,6 +242,7 @@ class ProviderQueues(Interceptor):
             @override
             def start_activity(self, input: StartActivityInput) -> ActivityHandle[object]:
                 route = routes.get(input.activity)
+                # An activity that has a queue already, such as a call for the application's own process, keeps it.
                 if route is not None and input.task_queue is None:
                     input.task_queue = route.queue
                     input.priority = route.priority

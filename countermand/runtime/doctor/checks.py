@@ -101,6 +101,7 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
 
     for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks):
         yield check(temporal)
+    # This is None if a problem that another check reports has kept the steps from being read.
     if temporal.stranded is not None:
         yield _stranded(temporal.stranded)
 
@@ -144,6 +145,7 @@ def _workers(temporal: TemporalFacts) -> Finding:
 
 def _janitor(temporal: TemporalFacts) -> Finding:
     health = temporal.janitor
+    # A janitor without a last sweep always has a problem too; the second test is for the type checker.
     if health.problem or health.last_sweep is None:
         return from_message("janitor", health.problem)
     return _ok("janitor", f"it last swept at {health.last_sweep.isoformat(timespec='seconds')}")
@@ -203,7 +205,10 @@ def _builds(facts: Facts) -> Iterator[Finding]:
 
 
 def _redis(facts: Facts) -> Iterator[Finding]:
-    """Check the cache. An unreachable Redis is only a warning, because losing it changes nothing but latency."""
+    """Check the cache. An unreachable Redis is only a warning, because sagas and conversations don't depend on it.
+
+    Without Redis, turns are slower, answers are not streamed, and the model rate limit applies to each process alone.
+    """
     redis = facts.redis
     if isinstance(redis, str):
         observed = f"{redis}, so every turn queries its session's workflow"
@@ -252,6 +257,7 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
     elif facts.payload_keys:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
     elif not facts.embedded:
+        # Embedded servers create a key when they start.
         observed = "Temporal and Redis store messages, arguments and results in plain text"
         yield _warning(
             "encryption", observed, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/concepts/security.md)"
@@ -265,6 +271,7 @@ def _old_keys(facts: Facts) -> Iterator[Finding]:
         return
     use = temporal.key_use
 
+    # ``values`` counts the stored values by the id of their key. ``NO_KEY`` stands for those in plain text.
     missing_keys = use.values.keys() - {NO_KEY, *facts.payload_keys}
     if missing_keys:
         missing = min(missing_keys)
@@ -280,7 +287,8 @@ def _old_keys(facts: Facts) -> Iterator[Finding]:
 
     # If there is no older key, the old values are in plain text, and what must be kept is the setting that allows them.
     old = ", ".join(older) or "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"
-    if old_values or use.rotated is None:
+    has_run_rekey = use.rotated is not None
+    if old_values or not has_run_rekey:
         fix = f"once every process has {current} as its first key, run 'countermand admin rekey'"
         yield _warning("old keys", f"keep {old}: not everything has been encrypted with {current} yet", fix)
     elif use.running:
@@ -308,6 +316,7 @@ def _audit(facts: Facts) -> Iterator[Finding]:
 def _restore(facts: Facts) -> Iterator[Finding]:
     """Report signs that the audit log, or Temporal, was restored from a backup without that being declared."""
     if facts.lost_heads:
+        # A head is the log's signed root and size. Each is published outside the database, so it survives a restore.
         observed = f"the audit log lacks {counted(facts.lost_heads, 'head')} that it has published"
         yield _error("restore", observed, f"{DECLARE_RESTORE}; 'countermand audit verify' shows where it differs")
 

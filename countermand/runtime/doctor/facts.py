@@ -279,6 +279,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) 
         host=endpoints.temporal_host,
         namespace=client.namespace,
         task_queue=endpoints.task_queue,
+        # A connection to an embedded server ignores the profile.
         tls=not endpoints.embedded and bool(load_profile(settings).get("tls")),
         version=system.server_version,
         retention=await retention(client),
@@ -298,6 +299,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) 
 
 
 async def _stranded(client: Client, release: Release) -> tuple[str, ...] | None:
+    """Describe the recorded steps that this machine's tools could not undo; None if the steps can't be read."""
     # Other checks report a database or a key that can't be used.
     with suppress(AuditError, EncryptionError):
         steps = await stranded_steps(client, release.task_queues, newest=_CHECKED_FOR_STRANDED)
@@ -313,6 +315,7 @@ async def _key_use(client: Client, settings: Settings) -> KeyUse | None:
 
 
 async def _behind_records(client: Client) -> tuple[str, ...]:
+    """Return the sagas that are open in Temporal although their records are closed, as after a restore of Temporal."""
     # Another check reports a database that can't be used.
     with suppress(AuditError):
         return tuple(await behind_their_records(client))
@@ -363,9 +366,11 @@ def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None)
     for provider in providers_of(tools_of(client).values()):
         queues[queue_of_provider(task_queue, provider)] = activities
     if graph is not None and graph.task_queue is not None:
+        # The user's own graph, whose turns run on the queue of its application.
         queues[graph.task_queue] = workflows
         queues[queue_of_runs(graph.task_queue, graph.name)] = activities
     if pack_graph := pack_of(client).graph_name:
+        # The graph that the loaded tools name, as the demo's do. It runs for chats and for swarms.
         queues[queue_of_runs(task_queue, pack_graph)] = activities
         queues[queue_of_runs(swarms, pack_graph)] = activities
     return queues
@@ -395,6 +400,8 @@ async def _redis(url: str) -> RedisFacts | str:
 
 async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
+    # A simulator stands in for the providers of a pack's own graph, such as the demo's. It is not in use if the
+    # settings name another graph, or if no simulator (``world``) is installed.
     pack = load_tools(settings.tools)
     simulator = pack.simulator_for(pack.keys(), endpoints.world_url) if pack.graph else None
     if simulator is None or settings.graph or not endpoints.world_url:

@@ -1,4 +1,8 @@
-"""The embedded servers: the command and the health check of each."""
+"""The embedded servers: the command and the health check of each.
+
+They are Temporal, Valkey (a Redis), two workers, and the *world*: a server that simulates the providers which a demo's
+tools call. The world exists only if a package such as the order desk example is installed.
+"""
 
 import asyncio
 import os
@@ -153,7 +157,7 @@ def watched_group(*inherited: int) -> Generator[int]:
     Args:
         inherited: File descriptors that remain open until the watchdog has ended.
     """
-    # Run as a file: it needs nothing of the package, which takes a second to load.
+    # Run as a file, and without site-packages (-IS): it needs nothing of the package, which takes a second to load.
     with subprocess.Popen(  # noqa: S603 - our own file
         [sys.executable, "-IS", _WATCHDOG],
         stdin=subprocess.PIPE,
@@ -335,7 +339,7 @@ async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) 
 
 
 def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """Return the ``Server`` for Valkey. It has no persistence, since the cache can be rebuilt from Temporal."""
+    """Return the ``Server`` for Valkey. It has no persistence, since the cache can always be rebuilt."""
     program = find_valkey()
     record_use(folder, "valkey", program)
     # The password is passed in a file, because every user of the machine can read the arguments of processes.
@@ -378,6 +382,8 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
     # --no-project: this worker outlives the command that has started it, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
 
+    # The worker gets the servers' addresses as its settings. Without them, it would connect to the supervisor as any
+    # command does, and that connection would keep the servers running forever.
     overrides = endpoints.model_dump(exclude={"temporal_ui", "embedded"})
     # The worker must finish draining before ``Server.stop`` kills it.
     overrides["drain_seconds"] = min(settings.drain_seconds, STOP_DEADLINE - 2)

@@ -115,8 +115,10 @@ class Supervisor:
         return self._run_task is not None and self._run_task.cancelling() > 0
 
     async def _report(self, error: EmbeddedError) -> None:
-        """Send an error to the waiting clients. The command that started this supervisor connects within moments."""
+        """Send an error to the waiting clients, and to the command that is about to connect."""
         self._reply.set_result(self._make_reply(error=str(error)))
+        # With ``while_used``, a command has started this supervisor. After a plain ``countermand up``, there may be no
+        # client to wait for.
         if self._while_used or self._leases:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._reply_sent.wait(), IDLE_TIMEOUT)
@@ -145,9 +147,11 @@ class Supervisor:
 
         temporal = servers.temporal(self._settings, ports, self._folder)
         others: list[Server] = []
+        # A server for which the user has configured a URL is not started.
         configured = self._settings.configured_urls
         if "redis_url" not in configured:
             others.append(servers.valkey(ports, self._folder, secret))
+        # The "world" server simulates the providers that a demo's tools call. Its URL is empty if no demo is installed.
         if endpoints.world_url and "world_url" not in configured:
             others.append(servers.world(ports, self._folder, secret))
         others.append(servers.worker(self._settings, endpoints, self._folder, "chats"))
@@ -202,6 +206,7 @@ class Supervisor:
             # This loop ends when the client closes its connection.
             while line := await reader.readline():
                 if line == STAY:
+                    # The user has run ``countermand up`` after another command had started these servers.
                     self._while_used = False
         except ConnectionError:
             log.debug("client disconnected")
