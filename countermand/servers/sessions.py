@@ -67,6 +67,7 @@ class TemporalSessions:
         if status is None or status.tenant != self.tenant:
             return None
         if status.context is None:
+            # No turn has ended yet.
             return Context(tenant=status.tenant, session=session, version=0, messages=())
         return await self._conversations.read(status.context, status.tenant)
 
@@ -79,6 +80,7 @@ class TemporalSessions:
 
     async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
         """Store a fact through the session's workflow. Returns None if the tenant has no such session."""
+        # The facts are read only to check the session's tenant.
         if await self.facts(session) is None:
             return None
         plain = put.model_dump_json()
@@ -113,4 +115,5 @@ async def _found(query: Awaitable[T]) -> T | None:
     try:
         return await if_found(query)
     except WorkflowQueryFailedError:
+        # The id is that of another kind of workflow, such as a saga, which does not know the query.
         return None

@@ -16,6 +16,7 @@ EXPECTED = (CountermandError, TemporalError, ValidationError, DBAPIError)
 
 def describe(error: Exception) -> tuple[int, str]:
     """The HTTP status and the message for an error."""
+    # The SDK may wrap one of our errors in a ``TemporalError``. ``cause`` is then ours, and otherwise ``error`` itself.
     match cause := unwrapped(error):
         case Denied():
             return cause.status, as_one_line(cause)
@@ -31,6 +32,8 @@ def describe(error: Exception) -> tuple[int, str]:
             status = 409 if cause.status is RPCStatusCode.NOT_FOUND else 503
             return status, f"Temporal: {as_one_line(cause.message)}"
         case _:
+            # This tests ``error``, not ``cause``. An error that we raise directly rejects the request, as for a closed
+            # session. One that the SDK has wrapped, such as a missing payload file, is the server's problem.
             status = 409 if isinstance(error, CountermandError) else 503
             return status, as_one_line(cause)
 

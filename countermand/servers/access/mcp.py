@@ -77,6 +77,7 @@ def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIA
         if user:
             try:
                 access.admit(user, Permission.INSPECT)
+                # If only one tenant is served, a user of another tenant gets a 404.
                 user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
             except Denied as error:
                 await response_to(error)(scope, receive, send)
@@ -103,7 +104,7 @@ class _ToolRules(Middleware):
         if user is None or permission is None:
             raise ToolError(f"tool {context.message.name!r}: not found", log_level=logging.INFO)
         try:
-            user.scope(permission)
+            user.scope(permission)  # Raises if the role lacks the permission.
         except Denied as error:
             raise ToolError(str(error), log_level=logging.INFO) from error
         return await call_next(context)

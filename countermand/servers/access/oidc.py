@@ -21,6 +21,7 @@ from countermand.settings import Settings
 # Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
 _SIGNATURES = JWSRegistry(
     algorithms=["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "Ed25519"],
+    # A token's header may have fields that the library does not know.
     strict_check_header=False,
 )
 _CLOCK_SKEW = 30
@@ -125,7 +126,8 @@ class IdentityProvider:
             # Otherwise someone could register with another person's address, and get that person's account.
             raise Denied("the provider has not verified your e-mail address")
 
-        # A deployment that names the claim has tenants, so a token without it belongs to none of them.
+        # An installation that sets ``oidc_tenant_claim`` has tenants, so ``_name_in`` refuses a token without that
+        # claim. Otherwise the claim is optional, and a token without it belongs to the default tenant.
         has_tenant = "oidc_tenant_claim" in settings.model_fields_set or settings.oidc_tenant_claim in claims
         return User(
             name=self.account_of(_name_in(claims, settings.oidc_user_claim)),
@@ -159,6 +161,7 @@ def _claim(claims: Mapping[str, JsonValue], name: str) -> JsonValue:
 def _name_in(claims: Mapping[str, JsonValue], name: str) -> str:
     """Return a claim that names a user or a tenant. Raises ``Denied`` unless it is one text or one whole number."""
     value = _claim(claims, name)
+    # Not ``isinstance``, for which True is an ``int``.
     if type(value) not in {str, int} or value == "":
         raise Denied(f"the token needs the claim {name!r}, with one name as its value")
     return str(value)

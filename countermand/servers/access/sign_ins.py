@@ -30,6 +30,7 @@ class SignIns:
     def begin(self, expires: float) -> str:
         """List a new session until a time in seconds since 1970, and return its id. Expired ones are deleted."""
         session_id = secrets.token_urlsafe(32)
+        # An exclusive write would wait for the audit log's appends, whose rows it does not touch.
         with writing(self._opened(), exclusive=False) as connection:
             connection.execute(delete(SignInRow).where(SignInRow.expires <= int(time.time())))
             connection.execute(insert(SignInRow).values(digest=token_hash(session_id), expires=int(expires)))

@@ -30,6 +30,8 @@ from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
 from countermand.saga.model.wording import as_one_line
 
 _DERIVED = "sha256-"
+"""The start of an id that is the digest of a name."""
+
 _LONGEST_ID = 64
 
 SESSION_TYPE = "ChatSession"
@@ -165,7 +167,8 @@ class User(Frozen):
 def account_of(issuer: str, claim: str) -> str:
     """The account of an identity provider's user: their name or its digest, and the provider's mark.
 
-    So no e-mail address is in the audit log, and no other user has this account, whoever has signed them in.
+    The digest keeps e-mail addresses out of the audit log. The mark is a suffix that identifies the provider, so that
+    its user "ada" never gets the sagas of another provider's "ada", or of the one with a static token.
     """
     mark = issuer_mark(issuer)
     return _id_of(claim, _LONGEST_ID - len(mark)) + mark
@@ -203,6 +206,7 @@ async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
         closed = await read_closed(client, saga_id)
         return closed.principal if closed else None
     if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE}:
+        # These have an owner too, but a request about a saga, such as a stop, must not reach them.
         return None
     return owner_in(saga.typed_search_attributes)
 
@@ -324,6 +328,7 @@ def load_users(path: Path) -> dict[str, User]:
     }
     if not users:
         raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand admin token'")
+    # A name that ends in a provider's mark (see ``account_of``) would give its token the sagas of that provider's user.
     if reserved := next(filter(has_issuer, accounts), None):
         raise UsersInvalid(f"users {path}: {reserved!r} is the account of an identity provider's user: rename it")
     if len(users) < len(accounts):

@@ -47,7 +47,10 @@ class OfTurn(Frozen):
 
 
 class Replacement(OfTurn, UserText):
-    """A message in place of an earlier one; ``newest`` is from the preview that the user has confirmed."""
+    """A message in place of an earlier one.
+
+    ``newest`` is the last turn in the preview that the user has confirmed, so that no later turn is undone unseen.
+    """
 
     newest: int = Field(strict=True, ge=1, lt=2**31)
 
@@ -128,6 +131,7 @@ def may_revoke(call: Call, graph: ServedGraph) -> bool:
     tool = revoke_transaction.name
     agent_has_tool = tool in graph.tools
     is_allowed = policy.tools is None or tool in policy.tools
+    # A rule, such as a limit or an approval, applies only to the agent's call, so the page would bypass it.
     has_rule = tool in policy.ruled_tools
     return agent_has_tool and is_allowed and not has_rule
 
@@ -182,6 +186,7 @@ async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
         case "cancel":
             await swarms.cancel(client, batch, f"cancelled by {call.user.name}")
         case "resume" | "retry":
+            # A batch keeps the policy that it began with, which may be more lenient than the server's is now.
             await uploads.check_policy(call, batch)
             queue = swarms.queue_of_swarms(call.site.template.task_queue)
             await swarms.resume(client, batch, retry=control.action == "retry", task_queue=queue)
@@ -200,6 +205,7 @@ class FaultChoice(Frozen):
 
 def simulator_of(call: Call) -> Simulator:
     """Return the simulator. All tenants share it, so anyone but a default-tenant operator gets ``Denied``."""
+    # ``ANONYMOUS`` belongs to the default tenant, and stands for the simulator's owner.
     call.user.check(Permission.OPERATE, ANONYMOUS, "simulator")
     if call.site.simulator is None:
         raise NotFound("simulator")

@@ -4,8 +4,8 @@ A client posts the user's message, and gets a stream of events: the answer's wor
 call needs an approval, the run finishes with an interrupt, while the saga keeps waiting. The client then posts a second
 run with the decision, which follows the same turn to its end.
 
-The events are derived from the session's live topic, which has only the newest state. So a ``Run`` remembers what it
-has sent, and sends the difference.
+The events are derived from the session's live topic (``live.py``), which the page also follows, and which has only the
+newest state. So a ``Run`` remembers what it has sent, and sends the difference.
 """
 
 import json
@@ -160,6 +160,7 @@ class Run:
         for decision in decisions:
             await approve(self.call, decision)
             self._decided_approvals.add(decision.id)
+        # A run's interrupts are all of one turn. ``_own_turn`` is still called for each, to check its owner.
         return tickets[-1]
 
     def _text_events(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
@@ -191,6 +192,7 @@ class Run:
             yield ToolCallEndEvent(tool_call_id=call_id)
         if step.outcome is not None and call_id not in self._results_sent:
             self._results_sent.add(call_id)
+            # A call that was refused, or whose outcome is unknown, has a message in place of a result.
             content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
             yield ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
 

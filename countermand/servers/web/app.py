@@ -49,7 +49,11 @@ PAGES = (
 
 
 async def callback(site: Site, request: Request) -> Response:
-    """Take a completion at a ``callback_url``. With ``?hint``, the body is in the provider's format, and is ignored."""
+    """Take a provider's report of how a pending call has ended, at a ``callback_url``.
+
+    A provider that can't send our format gets a URL with ``?hint``. Its body is ignored, and the saga only checks the
+    call at once.
+    """
     key = key_in(request.path_params["token"], site.callback_secret)
     if key is None:
         raise Denied("this callback URL was not made with this server's COUNTERMAND_CALLBACK_SECRET")
@@ -72,7 +76,8 @@ async def stripe_webhook(site: Site, request: Request) -> Response:
     except InvalidWebhook as error:
         raise Denied(str(error)) from error
     for completion in completions:
-        # The account may serve other installations too, and Stripe would repeat the event for days.
+        # The event may be about a step of another installation that uses the same Stripe account. After an error,
+        # Stripe would repeat the event for days.
         with suppress(InvalidCompletion):
             await complete(site.client, completion, site.approver)
     return JSONResponse({"received": True})
@@ -107,6 +112,7 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "replies": {**site.simulator.replies} if site.simulator else {},
         "tools": [*writes],
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
+        # A preview runs a request as if it were confirmed. That needs a ``TurnContext``, as ``takes_model`` does.
         "plans": graph.takes_model,
         "examples": [*pack.examples],
     }
@@ -124,7 +130,7 @@ ENDPOINTS = (
     guarded("POST /api/stop", Permission.STOP, OfSaga, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.Approval, actions.approve),
     guarded("POST /api/residuals", Permission.OPERATE, actions.Resolution, actions.resolve),
-    # Each of these limits a customer to their own sagas.
+    # Customers may revoke too, so these need only CHAT. Each handler limits a customer to their own sagas.
     guarded("POST /api/revocations", Permission.CHAT, Selection, revocations.preview),
     guarded("POST /api/revocations/confirm", Permission.CHAT, revocations.Confirmed, revocations.confirm),
     guarded("POST /api/revocations/stop", Permission.CHAT, revocations.OfJob, revocations.stop),

@@ -105,6 +105,7 @@ async def stream(call: Call, _given: Unread) -> Response:
     names = [*dict.fromkeys(call.request.query_params.getlist("topic"))][:MAX_TOPICS]
     sources = {name: await open_topic(call, name) for name in names}
     # Check the quota before the stream starts, while a refusal can still be sent as an HTTP status.
+    # This block ends at once: ``_events`` counts the stream for as long as it is open.
     with call.site.access.quotas.stream(call.user):
         return EventSourceResponse(_events(call, sources), sep="\n")
 

@@ -58,8 +58,10 @@ async def residuals(client: Client, scope: Principal, table: Table) -> None:
 
     saga_ids = [saga_id_of(name) for name in names]
     lines = await records_of(client).lines_of(client, scope, saga_ids)
+    # An id may have been used several times. The lines are listed newest first, so in reverse the newest one is kept.
     orders = {line.id: line.model_dump(mode="json", include={"summary", "user", "money"}) for line in reversed(lines)}
     table.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
+    # A report is None if no worker has answered in time.
     table.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
 
 

@@ -1,5 +1,7 @@
 """Live topics: one reader for each topic, however many pages follow it.
 
+A *topic* is something that a page shows and keeps up to date, such as one saga or the list of approvals.
+
 If ten pages show the same saga, Temporal must not get ten times the requests. So the first page starts a *reader*,
 which writes the saga to a ``Table``, and the other nine only subscribe to that table. Each page remembers the last
 version that it has sent, and is woken when there is a newer one. The reader stops soon after the last page has left.

@@ -58,6 +58,7 @@ async def _page(client: Client, scope: Principal, given: Search, *, with_errors:
     following: JsonValue = None
     if len(found) > given.limit:
         following = {"after": lines[-1].started.isoformat(), "after_id": lines[-1].id}
+    # The ``terms`` are the words by which a search finds a saga, which the page does not show.
     return {"sagas": [line.model_dump(mode="json", exclude={"terms"}) for line in lines], "next": following}
 
 
@@ -69,6 +70,9 @@ def _for_customer(line: SagaLine) -> SagaLine:
 
 
 # A saga's receipts in the audit log, each with the result of its check.
+#
+# A receipt is a signature over a saga's entries, and its leaf is its position in the log. A recovery or a revocation
+# adds another receipt. A verdict is the entry for a decision of the policy.
 
 
 class _ReceiptView(Frozen):

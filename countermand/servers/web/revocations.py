@@ -1,4 +1,7 @@
-"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer their own."""
+"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer their own.
+
+A *job* is the workflow that makes the preview, waits for its confirmation, and then revokes the sagas.
+"""
 
 from collections.abc import AsyncGenerator
 
@@ -44,6 +47,7 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     if _is_operator(call):
         reach = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
+        # ``check_may_revoke`` has judged only this server's graph, so the sagas of other applications are left out.
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})
 

@@ -91,6 +91,7 @@ async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
         yield view
         if not view.running:
             return
+        # A relayed turn is polled often, so that its steps appear promptly. A provider may take hours to answer.
         is_relayed = bool(view.transaction)
         waits_for_provider = any(step.pending for step in view.steps)
         await asyncio.sleep(_RELAYED_INTERVAL if is_relayed and not waits_for_provider else _POLL_INTERVAL)
@@ -112,7 +113,8 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         own = await _recorded_view(client, saga_id)
 
     detail = await read_saga(client, saga_id)
-    # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
+    # ``detail`` includes what other workflows have undone since. Take only the undos from it, because the steps in
+    # ``own`` also have what the saga's report adds, such as the outcome of a call that the policy has refused.
     undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
     steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
     # A terminated saga has no running workflow for some seconds, until the janitor starts to undo it.
@@ -130,7 +132,10 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
 
 
 async def cancel_saga(client: Client, saga_id: str, reason: str) -> None:
-    """Cancel a saga, or the one that a turn has left open for the next message."""
+    """Cancel a saga, or the one that a turn has left open for the next message.
+
+    A relayed turn that is running cancels its saga itself. But the turn may have ended while its saga is still open.
+    """
     handle = client.get_workflow_handle(saga_id)
     await handle.cancel(reason=reason)
     described = await handle.describe()
@@ -150,7 +155,7 @@ async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEv
     """Build a relayed turn's view: the turn's message and answer, with the current state of its saga."""
     start_input = events[0].workflow_execution_started_event_attributes.input
     start = await decode(client.data_converter, start_input, TurnStart)
-    saga_id = start.relay.saga if start.relay else ""
+    saga_id = start.relay.saga if start.relay else ""  # A relayed turn always has a relay.
     turn = await _own_view(client, turn_id, events)
     # No janitor finishes a relayed turn, which would otherwise be shown as running forever.
     turn_is_lost = events[-1].event_type in {
@@ -251,6 +256,7 @@ def _needs_query(events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], 
     ending, an approval for which it waits, and the cause of a rollback.
     """
     if _is_relayed(events):
+        # A relayed turn is no saga, and has no report.
         return False
     is_rolling_back = any(step.undo_no for step in steps)
     return not running or _has_running_timer(events) or is_rolling_back

@@ -48,7 +48,12 @@ _LONGEST_NAME = 39
 
 
 class _Start(BaseModel):
-    """The relevant part of ``SessionInput``."""
+    """The part of ``SessionInput`` that a session carries over when it continues as new.
+
+    Attributes:
+        turn_ids: One for each message that the session has accepted.
+        queued: Those of the messages whose turns have not started.
+    """
 
     turn_ids: tuple[str, ...] = ()
     queued: tuple[object, ...] = ()
@@ -108,6 +113,7 @@ class SessionReader:
         (start,) = await self.client.data_converter.decode(given, [_Start])
         turns: list[int] = []
         for event in events:
+            # For each turn, the session starts the child ``<session>/m<turn>``. In other events, this id is empty.
             child_id = event.start_child_workflow_execution_initiated_event_attributes.workflow_id
             number = child_id.removeprefix(f"{self.session}/m")
             if number.isdecimal():
@@ -128,7 +134,7 @@ class SessionReader:
         # "Cancel the order I just placed" revokes the saga of an earlier turn, which the page shows as committed. If
         # this turn had ended before the page was opened, the earlier turn's own task has found the revocation.
         maybe_revoked = list(self._committed_turns) if seen_running else []
-        if state in LASTING:
+        if state in LASTING:  # Committed or kept, so that it can be revoked.
             self._committed_turns.append(turn)
             maybe_revoked.append(turn)
 
@@ -159,6 +165,7 @@ class SessionReader:
                 async for view in follow_saga(self.client, self._turn_id(turn)):
                     is_first_view = state is None
                     if is_first_view and view.withdrawn:
+                        # This turn's message is an edit, which has withdrawn the turns from ``first`` on.
                         await self._refresh_turn_before_edit(view.withdrawn.first - 1)
                     state = view.state
                     seen_running = seen_running or view.running
@@ -188,6 +195,7 @@ class SessionReader:
         try:
             return await read_closed(self.client, self._turn_id(turn)) is not None
         except AuditError:
+            # The records can't be read now, so the caller tries again.
             return False
 
     def _turn_id(self, turn: int) -> str:
@@ -207,6 +215,7 @@ class SessionReader:
                     saga = str(event.data.get("saga", ""))
                     words[saga] = words.get(saga, "") + str(event.data.get("text", ""))
                     self.table.put(f"words/{saga}", words[saga])
+            # ``tail`` ends only if Redis becomes unavailable. The next round reads the feed from its beginning.
             await asyncio.sleep(FEED_RETRY)
 
 
@@ -233,6 +242,7 @@ async def find(call: Call, name: str, permission: Permission, *, must_exist: boo
         name = name_of(session, call.user)
         stem = name if len(name) <= _LONGEST_NAME else _digest(name)
         session = stem + _suffix(call.user)
+        # A conversation without a message has no workflow yet, and will be this user's.
         owner = await owner_of_session(call.site.client, session) or call.user.principal
     call.user.check(permission, owner, f"conversation {name!r}")
     return session

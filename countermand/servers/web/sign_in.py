@@ -80,6 +80,7 @@ def _session_of(site: Site, request: Request) -> _Session | None:
 def _current_user(site: Site, session: _Session) -> User | None:
     """A session's user, unless their token or their provider has been removed. A token's role may have changed."""
     if session.token is None:
+        # The identity provider has signed this user in, so the cookie is the only record of the user.
         return session.user if site.access.provider else None
     user = site.access.users.get(session.token)
     if user is None:
@@ -128,7 +129,7 @@ async def sign_out(site: Site, request: Request) -> Response:
 
 async def _with_session(response: Response, site: Site, request: Request, user: User, token: str | None) -> Response:
     """Begin a session, and add its cookie to a response. The session ends no later than the user's token."""
-    # The browser loses its earlier cookie, and could no longer end that session.
+    # The new cookie replaces an earlier one, so a later sign-out could no longer end the earlier session.
     await _end_session(site, request)
     expires = min(time.time() + SESSION_SECONDS, user.expires or math.inf)
     session_id = await asyncio.to_thread(site.sign_ins.begin, expires)

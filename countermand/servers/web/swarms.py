@@ -1,4 +1,4 @@
-"""Follows swarms: the list of batches, and the progress of one batch line by line."""
+"""Follows swarms, the workflows that run batches: the list of batches, and the progress of one batch line by line."""
 
 import asyncio
 from collections import deque
@@ -38,12 +38,14 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 
     async def describe(batch: str) -> JsonObject | None:
         try:
-            # As the swarm recorded it: looking for late rollbacks at every refresh of the list would take too long.
+            # This misses the rollbacks that finished after their lines had ended. ``read_report`` finds those, but
+            # would take too long for every refresh of the list.
             known = await read_swarm(client, batch)
         except SwarmUnresponsive:
             return None
         if known is None:
             return None
+        # A running swarm answers with its status. One that has completed has returned its whole state.
         status = known if isinstance(known, SwarmStatus) else status_of(known)
         return {**_status(status), "live": running[batch]}
 

@@ -146,6 +146,7 @@ def _approvals_by_step(report: SagaReport, last_no: int) -> dict[int, ApprovalRe
     unmatched = {request.id: request for request in report.approvals}
     by_step: dict[int, ApprovalRequest] = {}
     for step in report.steps:
+        # An approval's id is its step's key, without the part that names the saga's execution.
         if request := unmatched.pop(without_execution(step.key), None):
             by_step[step.no] = request
     # An application's call becomes a step only after its approval. Until then it is shown after the last step.
@@ -197,6 +198,8 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
     if not is_reported and recorded.ended:
         outcome = recorded.outcome
     undo_has_begun = bool(recorded.undo_no)
+    # A call is pending while its provider has accepted it, but has not finished. Once an undo has begun,
+    # ``recorded.pending`` is about that undo instead.
     may_be_pending = view.outcome is None and not undo_has_begun
     amount = amount_of(recorded, tools)
     return view.model_copy(
@@ -219,6 +222,7 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
 
 
 def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
+    # The report is the saga's current state, which the history may lag behind. Only the history has the times.
     newest = report or recorded
     return UndoView(
         state=newest.compensation if newest else Compensation.NONE,
@@ -281,6 +285,7 @@ def _ids(fields: JsonObject) -> set[tuple[str, str]]:
     """Return the ids among a call's arguments or in its result, each as its kind and its value."""
     ids: set[tuple[str, str]] = set()
     for name, value in fields.items():
+        # The kind of ``quote_id`` or ``quote_ids`` is "quote". A field that holds no id has none.
         if kind := kind_of(name):
             values = value if isinstance(value, list) else [value]
             ids.update((kind, str(each)) for each in values)
@@ -297,6 +302,7 @@ async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[Recor
 
 async def _earlier_sagas(client: Client, saga_id: str) -> list[str]:
     """Return the ids that the sagas of the last earlier turns would have, newest first; none outside a conversation."""
+    # ``<session>/t<n>`` is the saga of one turn. ``<session>/s<n>`` spans several, beginning with turn n.
     found = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
     if found is None:
         return []
