@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 _CONFLICTS = {"mcp": ", which can't share an environment with langchain-mcp-adapters or Chainlit"}
-"""Neither pip nor uv refuses an install that breaks a package which is already there."""
+"""Warnings for the error about a missing extra, because pip and uv would break these packages without refusing."""
 
 
 # Optional dependencies: the error for a missing extra, and the command that installs it.
@@ -30,10 +30,10 @@ def needs_extra(extra: str, feature: str) -> Generator[None]:
     try:
         yield
     except ImportError as error:
-        # The command line's parser raises an error of its own from the original one.
+        # When cyclopts can't import a command's module, it raises an ``ImportError`` of its own from the original one.
         original = error.__cause__ if isinstance(error.__cause__, ImportError) else error
         if not original.name or original.name.startswith("countermand"):
-            # Installing an extra would not repair this.
+            # The error names no module, or one of ours. That is a bug, which installing an extra would not repair.
             raise
         raise ExtraMissing(extra, feature) from error
 

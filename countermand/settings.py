@@ -19,7 +19,10 @@ from countermand.saga.model.masking import without_password
 from countermand.tools.sandbox.job import SandboxName
 
 WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
-"""The variable with the simulator's token. Its clients have it as the password in ``world_url``."""
+"""The variable with the token of the *world*, the server that simulates a demo's providers.
+
+Its clients have the token as the password in ``world_url``.
+"""
 
 PREFIX = "COUNTERMAND_"
 
@@ -49,7 +52,7 @@ _OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url
 _LAST_PORT = 65535
 
 Queues = Literal["all", "chats", "swarms"]
-"""The queues of chats, of swarms, or both. Each kind has a separate queue for its model calls."""
+"""The task queues that a worker serves: those of chats, those of swarms (which run batches), or both."""
 
 
 class SettingsInvalid(CountermandError):
@@ -95,6 +98,7 @@ def _redis_url(url: str) -> str:
 
     _check_credentials(url)
     try:
+        # This only parses the URL: a client connects with its first command.
         make_client(url, socket_timeout=1)
     except ValueError as error:
         raise ValueError(str(error).removeprefix("redis_url: ")) from error
@@ -140,6 +144,7 @@ def _check_credentials(url: str) -> None:
     # The values in a query may have an "@" of their own.
     first_query_name = parts.query.partition("=")[0]
     after_host = parts.path + first_query_name + parts.fragment
+    # A URL without a host names a Unix socket, whose path may have an "@".
     if parts.netloc and "@" in after_host:
         raise ValueError(_NOT_ENCODED)
 
@@ -152,6 +157,7 @@ def server_url(url: str) -> str:
     """
     try:
         parts = urlsplit(url)
+        # Reading ``port`` also raises ``ValueError`` if it is no valid number.
         is_valid = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError:
         is_valid = False
@@ -230,6 +236,8 @@ def _confined(given: dict[str, object]) -> dict[str, object]:
     # The values are not validated yet, so a flag may still be a text.
     are_test_servers = str(given.get("test_server")).lower() in {"1", "true", "yes", "on"}
     if are_test_servers:
+        # A confined process, such as the supervisor of a test's embedded servers, sets ``test_server`` for the workers
+        # that it starts. It also passes on its state folder, which is the test's folder.
         is_from_confined_process = str(given.get("state_folder")) == folder
         if not is_from_confined_process:
             # The user has set ``test_server``, and so vouches for all settings.
@@ -289,6 +297,7 @@ class Settings(BaseSettings):
     heal_hours: float = Field(
         default=24, ge=0, le=24 * 365, description="How long an unavailable undo is retried before it needs a person."
     )
+    # The default is not validated, because that would import the Redis client in every command.
     redis_url: Annotated[str, AfterValidator(_redis_url)] = Field(
         default="redis://localhost:6379/0", validate_default=False, description="URL of the context cache."
     )

@@ -62,6 +62,7 @@ def data_converter(
 
     With a cipher, failures are encrypted like payloads, and plain payloads are refused unless ``accept_plain``.
     """
+    # What the user or another plugin has configured is kept, unless it can't convert our models.
     converter = given or DataConverter()
     if not _converts_pydantic_models(converter):
         converter = dataclasses.replace(converter, payload_converter_class=UnencryptedPayloadConverter)
@@ -90,7 +91,8 @@ async def decode_payloads(message: Message, converter: DataConverter) -> None:
         # No codec applies to them.
         return
     if isinstance(message, MarkerRecordedEventAttributes):
-        # The SDK's core writes the other details of a marker, without the codec.
+        # A marker records a local activity. Only its failure and its result have passed the codec: the SDK's core
+        # writes the other details in plain text, which the codec would refuse.
         for part in (message.failure, message.details.get("result")):
             if part is not None:
                 await decode_payloads(part, converter)
@@ -127,7 +129,7 @@ class MaskingFailureConverter(DefaultFailureConverter):
     @override
     def to_failure(self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure) -> None:
         super().to_failure(exception, payload_converter, failure)
-        # A refusal is meant for the user, and may name their address.
+        # A tool's refusal is shown to the user, and may have to name their address, so less of it is masked.
         mask = masked_refusal if failure.application_failure_info.type == REFUSED else masked_for_log
         failure.message = truncated(mask(failure.message[:_SEARCHED_CHARACTERS]), _MESSAGE_BYTES)
         failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_SEARCHED_CHARACTERS]), _STACK_BYTES)
@@ -136,7 +138,10 @@ class MaskingFailureConverter(DefaultFailureConverter):
             failure.ClearField("cause")
         if failure.application_failure_info.details.ByteSize() > _DETAILS_BYTES:
             failure.application_failure_info.ClearField("details")
-        if failure.HasField("application_failure_info") and not failure.application_failure_info.non_retryable:
+        may_be_retried = (
+            failure.HasField("application_failure_info") and not failure.application_failure_info.non_retryable
+        )
+        if may_be_retried:
             _fit_for_retry(failure)
 
 

@@ -40,7 +40,7 @@ _KEY_ID = "encryption-key-id"
 _REFUSED = b"binary/refused"
 
 _NOT_STARTED = Payload(metadata={"encoding": b"json/plain"}, data=b'"ACTIVITY_ID_NOT_STARTED"')
-"""The server itself writes it when it cancels an activity that no worker has taken. It is never a signal's argument."""
+"""The one plain payload that is accepted: the server writes it when it cancels an activity that no worker has taken."""
 
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
@@ -105,6 +105,7 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     @override
     async def encode(self, payloads: Sequence[Payload]) -> list[Payload]:
         metadata = {"encoding": _ENCODING}
+        # A custom cipher need not have ids for its keys.
         if isinstance(self._cipher, NamesKeys):
             metadata[_KEY_ID] = self._cipher.key_ids[0].encode()
         return [
@@ -126,6 +127,7 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     def _decrypted(self, payload: Payload) -> Payload:
         """Decrypt a payload. Raises ``EncryptionError`` if no key fits, or if it is plain and that is not allowed."""
         if payload.metadata.get("encoding") != _ENCODING:
+            # In a workflow's context, the same bytes would be the argument of a forged signal or update.
             is_from_server = payload == _NOT_STARTED and not self._in_workflow
             if self._accept_plain or is_from_server:
                 return payload
@@ -148,7 +150,8 @@ def key_id_of(payload: Payload) -> str:
 class UnencryptedPayloadConverter(PydanticPayloadConverter):
     """Converts pydantic models, and reports payloads that are encrypted or were refused.
 
-    A codec could report them too, but the SDK's workers handle each payload much slower if there is any codec.
+    A process without a key has no codec, and would report an encrypted payload only as an unknown encoding. A codec
+    that only reports this would be simpler, but the SDK's workers handle each payload much slower if there is one.
     """
 
     def __init__(self) -> None:

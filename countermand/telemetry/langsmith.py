@@ -68,11 +68,12 @@ class _Turn(WorkflowInboundInterceptor):
         if not isinstance(turn, TurnInput):
             return await super().execute_workflow(input)
         if turn.relay and turn.relay.turn == info.workflow_id:
-            # This workflow only passes the message on. The saga's workflow, which makes the calls, has the trace.
+            # With ``keep_open``, this ``RelayedTurn`` only passes the message on to a saga that spans several turns.
+            # The saga's workflow, which makes the calls, has the trace.
             return await super().execute_workflow(input)
 
-        # LangSmith's run has the same id and start in a replay, so the header is the same too. Posting only queues the
-        # run for a thread of LangSmith's client, like a log line.
+        # The id and the start come from the workflow, so a replay on another worker builds the same header. Posting is
+        # safe in a workflow: like a log line, it only queues the run for a thread of LangSmith's client.
         with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
             run = RunTree(
                 id=UUID(info.run_id),

@@ -128,11 +128,12 @@ _UNKNOWN_CALL = _OpenCall(trace.INVALID_SPAN, "")
 class _ModelCalls(BaseCallbackHandler):
     """The spans of one run's model calls."""
 
+    # LangChain's options: call this handler directly, not in a thread, and not for nodes and other chains.
     run_inline = True
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self) -> None:
-        # A served graph runs without the context of its activity.
+        # A served graph runs on another event loop, without the context of its activity. So the parent is noted now.
         self._turn = context.get_current()
         self._open: dict[UUID, _OpenCall] = {}
 
@@ -151,6 +152,7 @@ class _ModelCalls(BaseCallbackHandler):
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
         span, model = self._open.pop(run_id, _UNKNOWN_CALL)
         if answer := answer_in(response):
+            # If the provider always gives a finish reason, an answer without one has broken off.
             expected = reports_finish_reason(model, streamed=isinstance(answer, AIMessageChunk))
             finish = finish_of(answer, reason_expected=expected)
             span.set_attribute("gen_ai.response.finish_reasons", [finish.value])
