@@ -38,7 +38,7 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 
     async def describe(batch: str) -> JsonObject | None:
         try:
-            # This misses the rollbacks that finished after their lines had ended. ``read_report`` finds those, but
+            # This misses the rollbacks that finished after their lines had ended. ``up_to_date`` finds those, but
             # would take too long for every refresh of the list.
             known = await read_swarm(client, batch)
         except SwarmUnresponsive:
