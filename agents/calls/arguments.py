@@ -14,10 +14,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import fields, is_dataclass, replace
+from functools import lru_cache
 from typing import Any, cast, get_args
 
 from langgraph.prebuilt import InjectedState, ToolRuntime
-from pydantic import BaseModel, RootModel
+from pydantic import BaseModel, JsonValue, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
@@ -73,17 +74,49 @@ def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 
-def mismatched_names(tool: AnyTool, given: AbstractSet[str]) -> frozenset[str]:
-    """Return the given names that are no parameters of a tool, and its required parameters that are not given."""
-    if issubclass(tool.args, RootModel):
-        # The tool has only a JSON schema, so its model has no fields.
-        schema = tool.args.model_json_schema()
-        parameters = set(schema.get("properties", ()))
-        required = set(schema.get("required", ()))
-    else:
-        parameters = set(tool.args.model_fields)
-        required = {name for name, field in tool.args.model_fields.items() if field.is_required()}
-    return frozenset((given - parameters) | (required - given))
+def parameters_of(tool: AnyTool) -> dict[str, str]:
+    """Return a digest of the JSON type and the default of each of a tool's parameters."""
+    digests: dict[str, str] = {}
+    for name, schema in _schema_of(tool.args).get("properties", {}).items():
+        # A new description or another value of an enumeration does not change what a call means.
+        digests[name] = digest([_types_in(schema), _default_in(schema)])[-8:]
+    return digests
+
+
+def changed_parameters(before: Mapping[str, str], tool: AnyTool) -> list[str]:
+    """Name the parameters that are gone or differ since ``parameters_of`` gave ``before``, or are new and required."""
+    now = parameters_of(tool)
+    changed = {name for name in before if now.get(name) != before[name]}
+    newly_required = set(_schema_of(tool.args).get("required", ())) - before.keys()
+    return sorted(changed | (newly_required & now.keys()))
+
+
+@lru_cache(maxsize=256)
+def _schema_of(args: type[BaseModel]) -> dict[str, Any]:
+    """The JSON schema of a tool's arguments. Cached, because creating a schema takes a millisecond."""
+    return args.model_json_schema(by_alias=False)
+
+
+def _types_in(schema: JsonValue) -> JsonValue:
+    """The JSON types that a parameter's schema allows. An MCP server's schema may also be just ``true``."""
+    match schema:
+        case {"anyOf": list(choices)}:
+            return [_types_in(choice) for choice in choices]
+        case {"type": kind}:
+            return kind
+        case _:
+            return None
+
+
+def _default_in(schema: JsonValue) -> JsonValue:
+    """A parameter's default as text, or None if it has none."""
+    if not isinstance(schema, dict) or "default" not in schema:
+        return None
+    default = schema["default"]
+    # The order of a set differs between processes.
+    if schema.get("uniqueItems") and isinstance(default, list):
+        return json.dumps(sorted(map(str, default)))
+    return json.dumps(default, sort_keys=True)
 
 
 def state_read_by(invocation: Invocation) -> dict[str, str]:

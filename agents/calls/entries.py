@@ -54,8 +54,7 @@ class Entry(BaseModel):
         call_ids: The ids that models have given to the call and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
-        mismatched: The names in which the arguments differed from the tool's parameters, as with ``**kwargs``. A later
-            release may resume the run only if its tool differs in no further name.
+        parameters: A digest of the type and the default of each parameter that the tool had.
         state: A digest of each field of the graph's state that the tool has got.
         may_differ: The tool's ``alternatives``: the arguments in which the call may differ from a refused call that it
             replaces.
@@ -87,7 +86,7 @@ class Entry(BaseModel):
     call_ids: tuple[str, ...] = ()
     shown: str = ""
     values: dict[str, str] = {}
-    mismatched: frozenset[str] = frozenset()
+    parameters: dict[str, str] = {}
     state: dict[str, str] = {}
     may_differ: frozenset[str] = frozenset()
     after: tuple[str, ...] = ()

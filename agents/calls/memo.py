@@ -531,10 +531,16 @@ class CallMemo:
             if has_reached_tool or self._runs.replays:
                 return
 
+            fingerprint = fingerprint_of(args)
+            # The call had its effect before a crash, and the next release knows its tool by another name. That effect
+            # is lost, which keeps the run from committing until the model has made the call again.
+            for lost in self.lost_effects():
+                if lost.tool == tool and lost.args == fingerprint and call_id in lost.call_ids:
+                    return
+
             # A hand-written tool node passes on no ids. So a call without one is taken for this call, preferably one
             # with the same arguments.
             if without_id := [entry for entry in made if not entry.call_ids]:
-                fingerprint = fingerprint_of(args)
                 equal = [entry for entry in without_id if entry.args == fingerprint]
                 (equal or without_id)[0].add_id(call_id)
                 return

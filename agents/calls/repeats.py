@@ -284,10 +284,16 @@ class Remains:
         tools: The names of their tools. A model may word the same call differently, so any call of these tools needs
             an approval.
         calls: The calls whose residuals are not resolved. The very same call is refused.
+        has_unknown_tool: This release lacks one of those tools. Any tool may be its successor, or its predecessor.
     """
 
     tools: set[str] = field(default_factory=set[str])
     calls: list[RecordedStep] = field(default_factory=list[RecordedStep])
+    has_unknown_tool: bool = False
+
+    def may_be_repeated_by(self, tool: AnyTool) -> bool:
+        """Whether any call of a tool needs an approval, because it may repeat one of these effects."""
+        return tool.name in self.tools or (self.has_unknown_tool and tool.effect is not Effect.READ)
 
     async def add(self, client: Client, saga_ids: Iterable[str]) -> None:
         """Add the calls that some sagas have failed to undo. A saga that can no longer be read adds nothing."""

@@ -35,7 +35,7 @@ from countermand.agents.calls.approvals import (
 )
 from countermand.agents.calls.arguments import (
     edited,
-    mismatched_names,
+    parameters_of,
     recorded_arguments,
     state_read_by,
     without_defaults,
@@ -149,7 +149,7 @@ class StepCall:
         # ``once_per`` takes a lock on its action, and a script may call a tool that has locks.
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shared = self._transaction.is_shared(self._tool.name)
-        entry.mismatched = mismatched_names(self._tool, entry.values.keys())
+        entry.parameters = parameters_of(self._tool)
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(self._invocation.tool.definition.declared.alternatives)
 
@@ -429,7 +429,7 @@ class StepCall:
         tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
         result_schema = definition.results.schema() if transaction.options.dry_run else None
         # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
-        may_repeat_what_remains = any(each.name in transaction.remains.tools for each in self._tools)
+        may_repeat_what_remains = any(map(transaction.remains.may_be_repeated_by, self._tools))
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = bool(self._invocation.call_id) and self._task.only_call is None
@@ -442,6 +442,7 @@ class StepCall:
             seen=self._relevant_reads(args),
             reason=answer.decision.message if answer and isinstance(answer.decision, Verdict) else "",
             context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
+            is_edited=answer is not None and isinstance(answer.decision, Edit),
             ask=REPEAT if may_repeat_what_remains else None,
             agent=self._agent,
             script_tools=script_tools_of(definition),

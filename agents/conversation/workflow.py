@@ -16,6 +16,7 @@ as new.
 
 import asyncio
 from collections import deque
+from itertools import zip_longest
 from typing import NamedTuple
 
 from temporalio import workflow
@@ -84,7 +85,7 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
 
         # The messages so far. Turns are numbered from 1, and a repeated id belongs to its latest turn.
-        self._accepted = [_Accepted(*message) for message in zip(start.turn_ids, start.contents, strict=True)]
+        self._accepted = [_Accepted(*message) for message in zip_longest(start.turn_ids, start.contents, fillvalue="")]
         self._turn_by_id = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
         self._queue = deque(start.queued)
         self._ended_turns = len(start.turn_ids) - len(start.queued)

@@ -35,7 +35,7 @@ from countermand.agents.graphs.deliveries import Delivery, Start
 from countermand.agents.graphs.kept_reads import KeptReads
 from countermand.agents.graphs.last_saga import awaits_provider, catch_up, is_open, is_unresolved, resume
 from countermand.agents.graphs.marks import Marks
-from countermand.agents.graphs.releases import check_release
+from countermand.agents.graphs.releases import ask_for_changed_tools, check_release, check_tools
 from countermand.agents.graphs.tasks import Renumbering, TaskWatcher
 from countermand.agents.graphs.threads import REMEMBERED, STAMP, Origin, Stamp, Thread, without_repeats
 from countermand.saga.driven.messages import Pause
@@ -257,6 +257,12 @@ class Joining:
             transaction.earlier = transaction.earlier.merged(origin.stamp.earlier)
             return origin.stamp
 
+        if origin.stamp.may_stay_open:
+            progress = await transaction.saga(origin.stamp.saga).progress()
+            if progress is not None and progress.awaits_message:
+                # The run continues that saga, whose limits would not count a call of a tool that it does not know.
+                check_tools(CallMemo.of(progress), transaction.graph_tools)
+
         news, stamp = await catch_up(transaction, origin.stamp)
         for report in news:
             notice = await notice_of(transaction.engine, report, earlier=report.id != stamp.saga)
@@ -424,6 +430,7 @@ class Joining:
         unresolved = set(stamp.unresolved) - {stamp.finishes}
         if unresolved:
             await transaction.remains.add(await transaction.engine.client(), unresolved)
+        ask_for_changed_tools(transaction.remains, transaction.memo, transaction.graph_tools)
 
 
 def report_event(report: SagaReport) -> JsonObject:

@@ -5,16 +5,20 @@ to run, and end without an error, and without the hotel. Or the release removes 
 undo the flight; or ``book_hotel``, which the model has just asked for. Or it renames an argument of ``book_flight``, so
 that a node which runs again would not find its earlier call, and would book again. In each case the run is not resumed.
 Its saga stays open for a release that has the node and the tools.
+
+A run can't wait for such a release if the earlier call is that of a saga which has ended, as when an answer is
+regenerated. The calls that may repeat it then need an approval.
 """
 
 from langchain_core.runnables import RunnableConfig
 
-from countermand.agents.calls.arguments import mismatched_names
+from countermand.agents.calls.arguments import changed_parameters
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.closing import KEEP_NODES
 from countermand.agents.calls.entries import Entry
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.repeats import Remains
 from countermand.agents.graphs.threads import Thread
 from countermand.saga.model.errors import IncompatibleRelease
 from countermand.tools.langchain import namesakes
@@ -35,6 +39,11 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
             f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
             f"resumed: {KEEP_NODES}"
         )
+    check_tools(memo, tools)
+
+
+def check_tools(memo: CallMemo, tools: GraphTools) -> None:
+    """Raise ``IncompatibleRelease`` if this code lacks a tool of an open saga, or has changed its parameters."""
     # A tool that is not ``shared`` is declared only while its node runs, so no process has it at this point. A
     # ``superseded`` call, such as a read, needs no undo. A call with a ``question`` has asked for an approval.
     counted = [call for call in memo.entries if call.shared and not call.superseded]
@@ -47,17 +56,25 @@ async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tool
                 f"resumed: declare it when the process starts, or give its successor formerly={name!r}"
             )
     for call in begun:
-        if changed := _changed_arguments(call):
+        if changed := _changed_parameters(call):
             raise IncompatibleRelease(
-                f"the run has called {call.tool} with arguments that no longer fit that tool ({', '.join(changed)}), "
-                "so it was not resumed: keep a tool's parameters until its open runs have ended, and give a new "
+                f"the run has called {call.tool}, whose parameters have changed since ({', '.join(changed)}), so it "
+                "was not resumed: keep their names, types and defaults until its open runs have ended, and give a new "
                 "parameter a default"
             )
 
 
-def _changed_arguments(call: Entry) -> list[str]:
-    """Return the names in which a call's arguments fitted its tool when it was made, and don't fit it now."""
-    given = call.values.keys()
-    by_tool = [mismatched_names(tool, given) - call.mismatched for tool in namesakes.variants(call.tool)]
+def ask_for_changed_tools(remains: Remains, memo: CallMemo, tools: GraphTools) -> None:
+    """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
+    for call in memo.entries:
+        is_earlier_effect = call.committed_in and call.shared and not call.superseded
+        if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call)):
+            remains.tools.add(call.tool)
+    remains.has_unknown_tool = not all(map(tools.is_known, remains.tools))
+
+
+def _changed_parameters(call: Entry) -> list[str]:
+    """Name the parameters of a call's tool that have changed since the call was made."""
+    by_tool = [changed_parameters(call.parameters, tool) for tool in namesakes.variants(call.tool)]
     # Of several tools with the same name, any one may be the call's.
-    return sorted(min(by_tool, key=len, default=frozenset[str]()))
+    return min(by_tool, key=len, default=list[str]())

@@ -484,7 +484,7 @@ def _misfit(row: list[str], header: list[str]) -> str:
 
 
 def _id_of(text: str, occurrence: int) -> str:
-    """Make an id for a line that gives none. It stays the same if other lines are added to the file or removed."""
+    """Make an id for a line that gives none. It stays the same if lines with other texts are added or removed."""
     text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 

@@ -229,6 +229,7 @@ class CallDetails(Frozen):
         environment: Digests of the calling process's environment, if other processes must match it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
+        is_edited: Its user has approved the call with arguments of their own.
         ask: A rule of the client's own by which the call needs an approval.
         agent: The agent that chose the call; by default the transaction's.
         script_tools: If the call is a plan script, the tools that it may call.
@@ -244,6 +245,7 @@ class CallDetails(Frozen):
     environment: tuple[tuple[str, str], ...] = ()
     seen: SessionState = SessionState()
     reason: str = ""
+    is_edited: bool = Field(default=False, exclude_if=not_)
     ask: str | None = None
     context: RecordedContext = ()
     agent: str | None = None

@@ -155,9 +155,10 @@ class Questions:
             return False
         if shown is None or request.question != shown.id:
             return False
-        # If the arguments differ from those that were shown, the user has edited them, and so has seen them.
-        is_edited = call.args != shown.call.args
-        return is_edited or _is_same_call(call, shown.call)
+        # The user has seen the arguments that they have edited. Any other change needs another question, as when a
+        # release has changed a default.
+        has_own_arguments = request.details.is_edited and call.args != shown.call.args
+        return has_own_arguments or _is_same_call(call, shown.call)
 
 
 def refusal_after_answer(request: CallRequest, state: CallState) -> str:

@@ -6,11 +6,13 @@ import asyncio
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langchain.agents.middleware import wrap_tool_call
 from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import BaseTool
@@ -219,6 +221,95 @@ def test_a_call_that_was_not_undone_is_not_made_again_under_the_new_name(shop: S
 
     with suppress(SagaRolledBack):
         release(shop.new, formerly=(shop.old,)).invoke(GO, THREAD)
+
+    assert shop.paid == ["fare"]
+
+
+def priced_payment(shop: Shop, price: object) -> BaseTool:
+    """The payment tool of a release in which ``cents`` has this default."""
+
+    def pay(what: str, cents: Any = price) -> str:
+        """Pay for something."""
+        shop.paid.append(f"{what} {cents}")
+        return what
+
+    pay.__name__ = shop.old
+    namesakes._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
+    tool: Any = compensable(undo=lambda result: shop.paid.append(f"refund {result}"))(pay)
+    return tool
+
+
+def test_an_approval_does_not_cover_a_default_that_has_changed(shop: Shop) -> None:
+    def release(price: int) -> Any:
+        # The node's own tool is not one by which a release could be held.
+        tool = priced_payment(shop, price)
+        pay = RunnableLambda[object, None](lambda _state: tool.invoke({"what": "fare"}) and None)
+        graph = StateGraph(MessagesState).add_node("pay", pay).add_edge(START, "pay")
+        return shop.sagas.wrap(graph.compile(shop.saver), policy=asking_for(shop.old))
+
+    release(100).invoke(GO, THREAD)
+    (question,) = release(90_000).invoke(APPROVE, THREAD)["__interrupt__"]
+
+    assert question.value["action_requests"][0]["args"]["cents"] == 90_000
+    assert shop.paid == []
+
+
+def test_a_changed_default_holds_an_agent_that_has_asked_for_an_approval(shop: Shop) -> None:
+    def release(price: int) -> Any:
+        model = says(asks(shop.old, what="fare"), "Done.")
+        agent = create_agent(model, [priced_payment(shop, price)], checkpointer=shop.saver)
+        return shop.sagas.wrap(agent, policy=asking_for(shop.old))
+
+    release(100).invoke(GO, THREAD)
+
+    with pytest.raises(IncompatibleRelease, match="cents"):
+        release(90_000).invoke(APPROVE, THREAD)
+    assert shop.paid == []
+
+
+@pytest.mark.parametrize("change", ["default", "name"])
+def test_a_regenerated_answer_asks_before_it_may_repeat_a_call_of_a_changed_tool(shop: Shop, change: str) -> None:
+    def release(tool: BaseTool, **args: Any) -> Any:
+        model = says(asks(tool.name, **args), "Done.")
+        return shop.sagas.wrap(create_agent(model, [tool], checkpointer=shop.saver))
+
+    first = release(priced_payment(shop, 100), what="fare", cents=100)
+    first.invoke(GO, THREAD)
+    *_, before_answer = (state.config for state in first.get_state_history(THREAD) if state.next == ("model",))
+    if change == "default":
+        second = release(priced_payment(shop, 200), what="fare", cents=100)
+    else:
+        del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        second = release(shop.payment_tool(shop.new), what="fare")
+
+    assert "__interrupt__" in second.invoke(None, before_answer)
+    assert shop.paid == ["fare 100"]
+
+
+def test_a_message_for_an_open_saga_is_held_by_a_release_that_lacks_its_tool(shop: Shop) -> None:
+    def release(name: str) -> Any:
+        agent = create_agent(says(asks(name, what="fare"), "Done."), [shop.payment_tool(name)], checkpointer=shop.saver)
+        return shop.sagas.wrap(agent, keep_open=timedelta(minutes=1))
+
+    release(shop.old).invoke(GO, THREAD)
+    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+
+    with pytest.raises(IncompatibleRelease, match=shop.old):
+        release(shop.new).invoke(GO, THREAD)
+    assert shop.paid == ["fare"]
+
+
+def test_a_call_that_was_made_under_the_former_name_is_claimed_under_the_new_one(shop: Shop) -> None:
+    @wrap_tool_call
+    def ask_afterwards(request: Any, handler: Any) -> Any:
+        # Like a crash, this makes the task run again although its call has had its effect.
+        answer = handler(request)
+        interrupt("Was that all?")
+        return answer
+
+    shop.first_release(Policy(), asks(shop.old, what="fare"), middleware=[ask_afterwards]).invoke(GO, THREAD)
+
+    shop.second_release(Policy(), asks(shop.new, what="fare")).invoke(Command(resume="Yes."), THREAD)
 
     assert shop.paid == ["fare"]
 

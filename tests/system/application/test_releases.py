@@ -163,7 +163,7 @@ async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(
     assert "its arguments are no longer valid" in await new.doctor("release")
     async with new.running("finish") as outcomes:
         for name in ("open", "approval"):
-            assert outcomes[name].startswith("IncompatibleRelease: the run has called book_flight with arguments")
+            assert outcomes[name].startswith("IncompatibleRelease: the run has called book_flight, whose parameters")
         assert outcomes["committed"].startswith("needs_attention")
         assert "flight_number" in outcomes["committed"]
 
