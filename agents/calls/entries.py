@@ -292,3 +292,26 @@ def follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
         return own.step > theirs.step
     # Within one superstep, only an error handler comes after another task.
     return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)
+
+
+def claim_order(entry: Entry, position: Position) -> tuple[bool, bool, bool]:
+    """The sort key of the equal calls that the task at ``position`` could claim. The task takes the lowest.
+
+    A refused call comes last, since claiming it would make a new effect while another one is lost. Next, the task
+    prefers its own call, and then the call that it made under other child numbers in an earlier attempt.
+    """
+    was_refused = bool(entry.refusal) and not entry.done
+    is_at_other_position = entry.position != position
+    is_of_other_task = without_numbers(entry.position) != without_numbers(position)
+    return was_refused, is_at_other_position, is_of_other_task
+
+
+def first_try_among(refused: list[Entry], fingerprint: str) -> Entry | None:
+    """Find the refused call of which a new call is the second try. One new call makes up for one refusal at most.
+
+    That is a call with the same arguments, or else one with invalid arguments, which the model has now corrected.
+    """
+    equal = [entry for entry in refused if entry.args == fingerprint]
+    invalid = [entry for entry in refused if not entry.args]
+    candidates = equal or invalid
+    return candidates[0] if candidates else None

@@ -45,7 +45,7 @@ class GraphTools:
         """Whether the tool with a name is declared, or is one of Countermand's own."""
         if name in self._own and not in_subgraph:
             return DECLARED in (self._own[name].metadata or {})
-        return namesakes.count(name) > 0
+        return namesakes.count(namesakes.current_name(name)) > 0
 
     def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
         """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""

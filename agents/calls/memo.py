@@ -35,7 +35,14 @@ from typing import NamedTuple, Self, cast
 
 from pydantic import BaseModel
 
-from countermand.agents.calls.entries import Entry, fingerprint_of, follows, without_alternative
+from countermand.agents.calls.entries import (
+    Entry,
+    claim_order,
+    fingerprint_of,
+    first_try_among,
+    follows,
+    without_alternative,
+)
 from countermand.agents.calls.failed_code import FailedCode
 from countermand.agents.calls.notes import NoteSender
 from countermand.agents.calls.positions import (
@@ -50,7 +57,6 @@ from countermand.agents.calls.positions import (
     is_handled,
     is_replaced,
     is_within,
-    without_numbers,
 )
 from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
@@ -496,7 +502,7 @@ class CallMemo:
 
             if not candidates:
                 return self._add(position, tool, args, by_model=by_model)
-            entry = min(candidates, key=lambda candidate: _claim_order(candidate, position))
+            entry = min(candidates, key=lambda candidate: claim_order(candidate, position))
             entry.repeat(position)
             return entry
 
@@ -527,8 +533,7 @@ class CallMemo:
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
             has_reached_tool = any(call_id in entry.call_ids for entry in made)
-            # A replay loads only the committed saga's successful calls, so its other calls would wrongly look blocked.
-            if has_reached_tool or self._runs.replays:
+            if has_reached_tool:
                 return
 
             fingerprint = fingerprint_of(args)
@@ -587,7 +592,7 @@ class CallMemo:
         # The call may be the second try of one refused call, and an alternative to the others (see ``entries.py``).
         refused = [other for other in self.entries if other.is_refused and other.tool == tool]
         refused_before = [other for other in refused if follows(entry, other, by_model=by_model)]
-        if first_try := _first_try_among(refused_before, fingerprint):
+        if first_try := first_try_among(refused_before, fingerprint):
             first_try.supersede()
         entry.after = tuple(other.identity for other in refused_before if other is not first_try)
 
@@ -678,26 +683,3 @@ class CallMemo:
 
     def _calls_within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if is_within(entry.position, parent, graph)]
-
-
-def _claim_order(entry: Entry, position: Position) -> tuple[bool, bool, bool]:
-    """The sort key of the equal calls that the task at ``position`` could claim. The task takes the lowest.
-
-    A refused call comes last, since claiming it would make a new effect while another one is lost. Next, the task
-    prefers its own call, and then the call that it made under other child numbers in an earlier attempt.
-    """
-    was_refused = bool(entry.refusal) and not entry.done
-    is_at_other_position = entry.position != position
-    is_of_other_task = without_numbers(entry.position) != without_numbers(position)
-    return was_refused, is_at_other_position, is_of_other_task
-
-
-def _first_try_among(refused: list[Entry], fingerprint: str) -> Entry | None:
-    """Find the refused call of which a new call is the second try. One new call makes up for one refusal at most.
-
-    That is a call with the same arguments, or else one with invalid arguments, which the model has now corrected.
-    """
-    equal = [entry for entry in refused if entry.args == fingerprint]
-    invalid = [entry for entry in refused if not entry.args]
-    candidates = equal or invalid
-    return candidates[0] if candidates else None

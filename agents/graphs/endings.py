@@ -310,6 +310,12 @@ class Endings:
 
     def _refuse(self, call: ToolCall, graph: GraphRun, step: int, why: str) -> None:
         """Record a refusal for a call that no task has made, and that so has no position of its own."""
+        left = self._open.get((call["name"], call["id"]))
+        is_from_checkpoint = left is None or left.speaker is None
+        if is_from_checkpoint and self._memo.replays:
+            # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
+            # alternative has replaced would look blocked.
+            return
         self._memo.add_blocked(
             (*graph.parent, Level(graph.name, step, "blocked")),
             namesakes.current_name(call["name"]),

@@ -80,10 +80,10 @@ async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
 
 async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
     """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
-    progress = await transaction.saga(stamp.saga).progress()
     if stamp.finishes:
         # Whatever has happened to the second saga, a run from here belongs to the work of the first.
         return False
+    progress = await transaction.saga(stamp.saga).progress()
     if progress is None:
         return True
     return progress.ended is not None and progress.ended.report.state in {*LASTING, SagaState.COMPENSATED}
@@ -179,7 +179,6 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
         CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
     """
     stamp = origin.stamp
-    await transaction.engine.client()
     # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
     # is so for an answer which is regenerated with a new idempotency key.
     if transaction.remote.started and (transaction.memo.entries or not await is_over(transaction, stamp)):
@@ -244,7 +243,7 @@ async def _resume_ended(transaction: Transaction, origin: Origin, progress: Prog
         origin = origin.with_stamp(committed=without_repeats(*stamp.committed, stamp.saga))
         return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
 
-    if can_go_forward(report) and _has_made_all(progress):
+    if can_go_forward(report) and _can_be_finished(progress):
         return await _go_forward(transaction, origin, progress, ended)
 
     if stamp.finishes:
@@ -345,8 +344,8 @@ def _has_dropped_calls(progress: Progress) -> bool:
     return any(entry.identity not in progress.done and not entry.refusal for entry in queued)
 
 
-def _has_made_all(progress: Progress) -> bool:
-    """Whether each call that the run counts as done has had its effect; a queued one may have been dropped."""
+def _can_be_finished(progress: Progress) -> bool:
+    """Whether a second saga can finish a stopped run. Not if a queued call was dropped, which it counts as made."""
     memo = CallMemo.of(progress)
     if memo.finishes:
         # This saga is itself the second part of a run, and a run has at most two.

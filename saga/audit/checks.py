@@ -170,10 +170,8 @@ def check_leaf(
     # Are the receipt and the entries the ones that were signed?
     if fault := signature_fault(receipt, leaf, keyring):
         report(fault.kind, fault.message)
-    if (stored.saga, stored.n, stored.content) != (receipt.saga, receipt.n, content_hash(receipt.digests)):
-        report(FindingKind.RECEIPT_BROKEN, f"its row does not match it: saga {receipt.saga!r}, receipt {receipt.n}")
-    if chain_head(receipt.saga, receipt.n, receipt.previous, receipt.digests) != receipt.head:
-        report(FindingKind.RECEIPT_BROKEN, "its hash chain does not end in its head")
+    for message in _faults_of(receipt, stored):
+        report(FindingKind.RECEIPT_BROKEN, message)
     for kind, message, seq in _differences(receipt.digests, rows):
         report(kind, message, seq)
     if findings:
@@ -188,6 +186,14 @@ def check_leaf(
     for seq, message in _steps_without_verdict(entries):
         report(FindingKind.STEP_WITHOUT_VERDICT, message, seq)
     return CheckedLeaf(receipt, entries), findings
+
+
+def _faults_of(receipt: Receipt, stored: StoredReceipt) -> Iterator[str]:
+    """Describe where a receipt contradicts the columns of its row, or itself."""
+    if (stored.saga, stored.n, stored.content) != (receipt.saga, receipt.n, content_hash(receipt.digests)):
+        yield f"its row does not match it: saga {receipt.saga!r}, receipt {receipt.n}"
+    if chain_head(receipt.saga, receipt.n, receipt.previous, receipt.digests) != receipt.head:
+        yield "its hash chain does not end in its head"
 
 
 def _has_declared_types(stored: StoredReceipt, rows: Sequence[StoredEntry]) -> bool:

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolCallLimitMiddleware, before_model
 from langchain_core.messages import AIMessage, HumanMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -133,6 +133,20 @@ def test_by_default_a_fork_gets_the_results_of_the_same_calls_on_any_branch(saga
     model.script = ["keep:Rome", "keep:Pisa", "keep:Bari"]
     chat.edit("A city, please", "Three cities, please")
     assert held == ["Rome", "Pisa", "Bari"]
+
+
+def test_a_regenerated_answer_does_not_commit_without_a_call_that_a_limit_has_blocked(sagas: Countermand) -> None:
+    model = Scripted(script=["keep:Rome"])
+    limit = ToolCallLimitMiddleware(run_limit=1)
+    agent = sagas.wrap(create_agent(model, [keep], middleware=[limit], checkpointer=InMemorySaver()))
+    agent.invoke(GO, THREAD)
+    *_, before_answer = (state.config for state in agent.get_state_history(THREAD) if state.next == ("model",))
+    model.script = ["keep:Pisa", "keep:Bari"]
+
+    with pytest.raises(SagaRolledBack, match="limit"):
+        agent.invoke(None, before_answer)
+
+    assert held == ["Rome"]
 
 
 def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand) -> None:
