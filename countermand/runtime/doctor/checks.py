@@ -211,7 +211,7 @@ def _redis(facts: Facts) -> Iterator[Finding]:
     """
     redis = facts.redis
     if isinstance(redis, str):
-        observed = f"{redis}, so every turn queries its session's workflow"
+        observed = f"{redis}, so turns are slower, and answers are not streamed"
         yield _warning("redis", observed, "start it, or set COUNTERMAND_REDIS_URL")
         return
     observed = f"server {redis.version} at {redis.url}"
