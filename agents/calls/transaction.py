@@ -90,19 +90,37 @@ class TransactionOptions:
 
     def __post_init__(self) -> None:
         """Reject invalid options now; otherwise they would be noticed only after an effect."""
-        if self.keep_open is not None and not (type(self.keep_open) is timedelta and self.keep_open > timedelta()):
-            raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
-        choices = {"rollback": Rollback, "approvals": ApprovalForm, "undeclared": OnUndeclared, "on_fork": OnFork}
-        for option, literal in choices.items():
-            if (given := getattr(self, option)) not in get_args(literal):
-                raise ValueError(f"{option} is {given!r}: pass {' or '.join(map(repr, get_args(literal)))}")
+        self._check_keep_open()
+        self._check_choices()
         if self.rollback == "on_request" and self.keep_open:
             raise ValueError("keep_open rolls back if no message comes, which rollback='on_request' forbids: omit one")
+        self._check_types()
+
+    def _check_keep_open(self) -> None:
+        if self.keep_open is None:
+            return
+        is_positive_time = type(self.keep_open) is timedelta and self.keep_open > timedelta()
+        if not is_positive_time:
+            raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
+
+    def _check_choices(self) -> None:
+        """Raise ``ValueError`` if an option whose type is a ``Literal`` has none of that type's values."""
+        literals = {"rollback": Rollback, "approvals": ApprovalForm, "undeclared": OnUndeclared, "on_fork": OnFork}
+        for option, literal in literals.items():
+            given = getattr(self, option)
+            allowed = get_args(literal)
+            if given not in allowed:
+                choices = " or ".join(repr(choice) for choice in allowed)
+                raise ValueError(f"{option} is {given!r}: pass {choices}")
+
+    def _check_types(self) -> None:
+        """Raise ``TypeError`` for the mistakes that an application without a type checker may make."""
         if not (self.check is None or callable(self.check)):
             raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
         if not isinstance(cast("object", self.budgets), ModelBudgets | None):
             raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
         for option, names in (("reads", self.reads), ("may_end_early", self.may_end_early)):
+            # A single text is a collection too, and each of its letters would count as a name.
             if isinstance(names, str) or not all(type(name) is str for name in names):
                 raise TypeError(f"{option} is {names!r}: pass a list of names, such as ['search', 'get_*']")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
