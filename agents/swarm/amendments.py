@@ -46,7 +46,7 @@ class Amendment:
     Attributes:
         lines: All lines of the batch, with the file's corrections and additions.
         present: The places of the lines that the file contains.
-        corrected: The places of existing lines whose content changed.
+        corrected: The places of existing lines whose text, model or ``max_attempts`` changed.
         reworded: The places of corrected lines whose text changed, which makes them different requests.
         known_lines: How many lines the batch had before.
     """
@@ -65,8 +65,8 @@ class Amendment:
     def changes(self, last: Last, withdrawn: Iterable[int]) -> bool:
         """Whether the file changes what the batch has to run. ``withdrawn`` has the places withdrawn so far."""
         adds_lines = len(self.lines) > self.known_lines
-        withdraws_other_lines = set(self.withdrawn(last)) != set(withdrawn)
-        return adds_lines or withdraws_other_lines or bool(self._to_correct(last))
+        withdraws_or_restores_lines = set(self.withdrawn(last)) != set(withdrawn)
+        return adds_lines or withdraws_or_restores_lines or bool(self._to_correct(last))
 
     def refused(self, batch: str, last: Last) -> tuple[BadLine, ...]:
         """Return an error for each reworded line whose earlier version may have left effects.
@@ -175,6 +175,9 @@ def default_batch_id(file: str, lines: Sequence[Line]) -> str:
 async def find_duplicates(client: Client, file: str, batch_id: str, lines: Sequence[Line]) -> Duplicates | None:
     """Find lines of a file that another batch with the same file name has placed, or may still place.
 
+    Say a user corrects one line and runs the file again without ``--batch``. That makes a new batch, which would place
+    all the other lines a second time.
+
     Returns the matches in the newest batch that has any, or None. Lines that ``batch_id`` already has are not compared.
     Temporal's visibility store lags a little, so two batches that start at the same moment may not find each other.
 
@@ -207,6 +210,7 @@ async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
     batches: set[str] = set()
     async for execution in client.list_workflows("WorkflowType = 'Swarm'"):
         batch = execution.id.removeprefix(SWARM)
+        # Temporal lists each run of a swarm, so one batch can appear many times.
         if batch not in batches and await execution.memo_value(FILE_MEMO, None) == file:
             batches.add(batch)
             yield batch
@@ -239,6 +243,7 @@ class _StoredBatch:
 async def _read_batch(client: Client, batch_id: str) -> _StoredBatch | None:
     """Read a batch's lines and progress; None if the batch is unknown, or its lines have expired."""
     known = await read_swarm_with_retries(client, batch_id)
+    # A terminated swarm has neither a status nor a result, but the input of its last run names its lines.
     state = known or await read_start_state(client, batch_id)
     if state is None:
         return None

@@ -8,6 +8,9 @@ never guesses. A problem of one line makes a ``BadLine``, and reading continues,
     a2,#REF!                a ``BadLine``: the spreadsheet has lost this value
 
 A problem that makes the other lines unclear too, such as a stray quote, raises ``BatchInvalid``.
+
+A line gives its request in one of three ways: as ``text``; in the fields that the application's pack defines in its
+``BatchRecord``; or in any fields, from which the user's *prompt* (``Refund order {order_id}``) makes the text.
 """
 
 import codecs
@@ -247,6 +250,7 @@ def _decode(raw: bytes, encoding: str, name: str) -> str:
 
 
 def _is_csv(name: str, text: str) -> bool:
+    """Decide by the file's extension, or by its first character if the name tells nothing, as for standard input."""
     suffix = PurePath(name).suffix.lower()
     if suffix in {".jsonl", ".ndjson", ".json"}:
         return False
@@ -259,9 +263,12 @@ class _Parser:
     def __init__(self, pack: Pack, prompt: str | None, name: str) -> None:
         self._name = name
         self._prompt = prompt
+        # The fields that the prompt names; empty without a prompt.
         self._in_prompt = [_field_name(field) for field in _PLACEHOLDER.findall(prompt or "")]
         self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
+        # The fields that a line may have if there is no prompt, each listed once.
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
+        # The check may call a pack's model factory, and thousands of lines may name the same model.
         self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
         self._lines: list[Line] = []
         self._bad: list[BadLine] = []
@@ -282,6 +289,7 @@ class _Parser:
         for number, line in enumerate(lines, start=1):
             if not line.strip() or not self._is_readable(number, line):
                 continue
+            # A pretty-printed file begins with a lone bracket. It gets one error, and not one for each of its lines.
             if is_first and line.strip() in {"[", "{"}:
                 raise BatchInvalid(
                     f"{self._name}:{number}: the JSON spans several lines: write one object per line "
@@ -316,14 +324,15 @@ class _Parser:
             self._refuse(number, "line", problem)
             return
 
-        # With a prompt, the file may have any other columns.
+        # With a prompt, the columns that it does not name are ignored, and so are lost values in them.
         used = {"id", *self._in_prompt} if self._prompt else set(header)
+        # An empty cell counts as a field that is not given, so that the field's default applies.
         cells = {column: cell for column, cell in zip(header, row, strict=True) if column and cell and column in used}
         for column, cell in cells.items():
             if _LOST_VALUE.fullmatch(cell.strip()):
                 self._refuse(number, column, f"the spreadsheet has lost this value, and written {cell}")
                 return
-        # All cells are text, so numbers have to be converted.
+        # All cells are text, so pydantic has to convert numbers, which its strict mode would refuse.
         self._parse_line(number, {**cells}, strict=False)
 
     def _header(self, row: list[str], place: str) -> list[str]:
@@ -375,7 +384,7 @@ class _Parser:
         return {"text": text, "id": str(values["id"])}
 
     def _parse_line(self, number: int, given: Record, *, strict: bool) -> None:
-        """Add a record as a line, or else record what is wrong with it."""
+        """Add a record as a line, or else note what is wrong with it. With ``strict``, "3" is not a number."""
         record = self._with_prompt(number, given, self._prompt) if self._prompt else given
         if record is None or not self._has_valid_text(number, record):
             return
@@ -385,6 +394,7 @@ class _Parser:
 
     def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
         """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
+        # A line may be free text even if the pack defines a record.
         line_type = _TextLine if "text" in record else self._record_line
         try:
             fields = line_type.model_validate(record, strict=strict)
@@ -458,7 +468,7 @@ class _Parser:
         """Return why lines with one id can't be taken for copies of one request; empty if they can."""
         if len(same_id) == 1:
             return ""
-        # Such a line's id was made from its text, and another line happens to give that id.
+        # The ids that ``_id_of`` makes differ from each other, so another line has given such an id explicitly.
         if any(line.number in self._without_id for line in same_id):
             return "one of them gives no id"
         if len({line.content for line in same_id}) > 1:
@@ -484,7 +494,10 @@ def _misfit(row: list[str], header: list[str]) -> str:
 
 
 def _id_of(text: str, occurrence: int) -> str:
-    """Make an id for a line that gives none. It stays the same if lines with other texts are added or removed."""
+    """Make an id for a line that gives none. It stays the same if lines with other texts are added or removed.
+
+    Two such lines with the same text are two requests. ``occurrence`` counts them from 1, and makes their ids differ.
+    """
     text_id = f"text-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
@@ -503,6 +516,7 @@ def _rows(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
     declared = _DECLARED_DELIMITER.match(text)
     if declared:
         delimiter = declared[1]
+        # The line's end stays, as a blank line, so that the rows keep their line numbers.
         text = text[declared.end() :]
     else:
         delimiter = _delimiter_of(text, name)
@@ -542,6 +556,7 @@ def _delimiter_of(text: str, name: str) -> str:
 def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
     """Reword one of pydantic's errors for the person who wrote the file."""
     if error["type"] == "extra_forbidden":
+        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the pack's record.
         return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
         return "missing: give this field, or the whole request as text"

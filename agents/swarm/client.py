@@ -7,6 +7,10 @@ People run the same file again after a crash, or after correcting some lines, an
 - A ``SwarmStatus``: its swarm is running or paused, and is left to continue.
 - A ``SwarmState``: its swarm has ended, and a new one continues from that state. If the swarm was terminated, this is
   the state with which its last run began, so more lines may have run than it shows.
+
+A line is *placed*, like an order, if its effects may remain. A swarm is *stopped* if it has paused itself after too
+many failures. A *late rollback* is one that has finished after the swarm recorded its line's end; ``up_to_date`` adds
+those to a state, so that their lines can run again.
 """
 
 import asyncio
@@ -99,6 +103,7 @@ async def batch_of_request(
     request = digest([application, principal.tenant, principal.user, check_key(key)])
     batch_id = f"batch-{request[-32:]}"
     began = await read_start_state(client, batch_id)
+    # A reference has the digests of the batch's pages, so it differs if any line does.
     if began is not None and began.batch != split_into_pages(batch_id, lines).ref:
         raise IdempotencyError(key)
     return batch_id
@@ -128,6 +133,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
 
     while True:
         run = await newest_run(client, batch_id)
+        # The first read returns None for a terminated swarm too, which the second one finds.
         known = await read_swarm_with_retries(client, batch_id) or await read_start_state(client, batch_id)
 
         if isinstance(known, SwarmStatus):
@@ -149,7 +155,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
                 return False
 
         await store_pages(client, pages, task_queue=task_queue)
-        # If another client has resumed the batch meanwhile, what was read is out of date.
+        # If another client has started or resumed the batch meanwhile, ``state`` is out of date, and the loop repeats.
         is_unchanged = run == await newest_run(client, batch_id)
         if is_unchanged and await _start(client, state, task_queue=task_queue):
             return True
@@ -181,6 +187,7 @@ async def _continue_running(client: Client, known: SwarmStatus, amendment: Amend
     # The swarm may have been paused for longer than the namespace keeps pages.
     await store_pages(client, split_into_pages(known.batch.id, amendment.lines).pages, task_queue=task_queue)
     if known.stopped:
+        # The swarm may have ended since its status was read.
         await if_found(handle_of(client, known.batch.id).signal(Swarm.resume, "it was run again"))
 
 
@@ -211,6 +218,7 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
     state = known.resumed(retry=retry)
     if not state.waiting:
         return False
+    # If another client has just resumed the swarm, this starts nothing, and that swarm runs the lines.
     await _start(client, state, task_queue=task_queue)
     return True
 
@@ -276,10 +284,13 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
             return
         yield known, ended
         has_come_to_rest = known.stopped and not known.running
-        if has_come_to_rest and seen >= known.attempts:
+        # A query returns a limited number of attempts, so the last ones may need further rounds.
+        has_yielded_all = seen >= known.attempts
+        if has_come_to_rest and has_yielded_all:
             return
 
-        # Each query is a task for the swarm's busy worker, so ask once a second, and as soon as the swarm has ended.
+        # Each query is a task for the swarm's busy worker, so this pauses for a second. Waiting for the result ends
+        # the pause early if the swarm ends; the next round reads how it has ended.
         with suppress(TimeoutError, WorkflowFailureError, RPCError):
             await asyncio.wait_for(handle_of(client, batch_id).result(), 1)
 
@@ -294,7 +305,8 @@ async def _read_progress(
     if isinstance(known, SwarmStatus):
         return known, await handle_of(client, batch_id).query(Swarm.ended, seen, rpc_timeout=QUERY_TIMEOUT)
     if not seen:
-        # Late rollbacks are added only if no attempt was yielded yet: the last status must agree with those attempts.
+        # Say ``watch`` has already yielded a line as ``compensating``. Its last status must not count that line as
+        # ``compensated``, so late rollbacks are added only if it has yielded no attempt yet.
         known = await up_to_date(client, known)
     return known, known.ended.part(seen)
 
@@ -330,10 +342,13 @@ async def _amendment(client: Client, known: SwarmStatus | SwarmState, lines: Seq
 async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment) -> bool:
     """Cancel a paused swarm if the file changes its lines, and return whether it was cancelled.
 
+    A swarm's lines are part of its start input, so other lines need a new swarm.
+
     Raises:
         SwarmConflict: The file changes the lines, but the swarm is running.
         AlreadyPlaced: See ``start``.
     """
+    # A line that has been rolled back since its end may be corrected, so the swarm must first learn of that.
     await _report_late_rollbacks(client, known)
     attempts = await read_ended_attempts(client, known)
     last = attempts.last()
@@ -342,6 +357,7 @@ async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment
     if not amendment.changes(last, known.withdrawn):
         return False
 
+    # A cancel rolls back the running lines, so it is harmless only if none runs and none can start.
     if known.running or not known.paused:
         name = known.batch.id
         raise SwarmConflict(
@@ -356,7 +372,9 @@ async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment
 async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Amendment) -> SwarmState:
     """Return a terminated swarm's state, adding the outcomes it missed for lines now corrected or withdrawn.
 
-    The sagas of all other lines are found by their ids when the swarm is resumed.
+    Say a line committed during the swarm's last run, whose progress is lost, and the file now changes that line's text.
+    Only its saga shows that the change must be refused. The sagas of all other lines are found by their ids when the
+    swarm is resumed.
 
     Raises:
         SwarmConflict: Such a saga is still running.
@@ -377,15 +395,16 @@ async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Am
             taken.update(end.taken)
             returned.update(end.returned)
 
-    ended_places = {attempt.place for attempt in ended.part(len(known.ended))}
-    if not ended_places:
+    newly_ended = {attempt.place for attempt in ended.part(len(known.ended))}
+    if not newly_ended:
         return known
-    # These lines have ended: resuming the swarm must not start them as lines that never ran.
+    # These lines have ended: resuming the swarm must not start them as lines that never ran. ``next`` can't skip
+    # single lines, so all that are left are listed in ``again``.
     waiting = dict.fromkeys((*known.again, *range(known.next, known.batch.lines)))
     return known.model_copy(
         update={
             "next": known.batch.lines,
-            "again": tuple(place for place in waiting if place not in ended_places),
+            "again": tuple(place for place in waiting if place not in newly_ended),
             "ended": ended,
             "taken": dict(taken),
             "returned": dict(returned),

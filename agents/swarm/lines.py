@@ -1,4 +1,8 @@
-"""The lines of a batch, the pages in which Temporal keeps them, and their results."""
+"""The lines of a batch, the pages in which Temporal keeps them, and their results.
+
+A result includes the money that the line has moved. A tool declares its part in that with ``Monitoring(money=...)``: a
+*hold* only reserves money, a *capture* takes it, and a *refund* returns it.
+"""
 
 import hashlib
 import json
@@ -154,6 +158,7 @@ async def store_pages(client: Client, pages: Iterable[Page], *, task_queue: str)
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
             )
         except WorkflowAlreadyStartedError:
+            # The page's workflow has completed earlier, and its id is the digest of the same content.
             return
 
     await bounded_gather(store, pages)
@@ -210,7 +215,8 @@ def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
     cause = result.saga.cause
     reason = ""
     if cause:
-        # Without their ids and times, the messages of lines that fail for one reason are equal; see ``Streak``.
+        # Without their ids and times, the messages of lines that fail for one reason are equal. A swarm compares them,
+        # and pauses itself after many equal ones in a row.
         reason = _NUMBERED.sub("…", as_one_line(without_detail(cause.message)))
     return LineEnd(state=result.ending, reason=reason, taken=taken, returned=returned)
 
@@ -223,10 +229,7 @@ class MoneyMoved(NamedTuple):
 
 
 def money_moved(result: TurnResult, tools: Toolset) -> MoneyMoved:
-    """Return the money that a saga took and the money that it returned, by its tools' ``money`` declarations.
-
-    A *hold* only reserves money, a *capture* takes it, and a *refund* returns it.
-    """
+    """Return the money that a saga took and the money that it returned, by its tools' ``money`` declarations."""
     payments = _Payments(result, tools)
     for step in result.saga.steps:
         # A repeated step has only got the result of an earlier call.
@@ -267,7 +270,8 @@ class _Payments:
 
     def _add_capture(self, step: StepReport) -> None:
         is_undone = step.compensation is Compensation.DONE
-        # A capture without a known result took the held amount, if its undo had something to refund.
+        # Say a capture has timed out, so it has no result with an amount. If it was undone, it counts as having taken
+        # the amount of the saga's last hold.
         has_taken = step.outcome is Outcome.DONE or is_undone
         amount = self._claim_amount(step) or self._last_held
         if amount is None or not has_taken:
@@ -281,6 +285,7 @@ class _Payments:
 
     def _add_refund(self, step: StepReport) -> None:
         amount = self._claim_amount(step)
+        # A refund that was itself undone has returned nothing.
         if amount is not None and step.compensation is not Compensation.DONE:
             self.returned[amount.currency] += amount.amount
 
@@ -295,8 +300,9 @@ class _Payments:
 def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
     if tool.outbox:
-        # Such a call runs only at the commit, so its message does not have its result.
+        # An outbox tool's call is queued, and runs only at the commit. So its message does not have its result.
         return []
+    # The declaration of a tool that moves money requires exactly one field of type ``Money`` in its result.
     (field,) = tool.money_fields
     amounts: list[Money] = []
     for message in result.messages:
@@ -320,6 +326,7 @@ async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
     try:
         return end_of(await handle.result(), tools_of(client))
     except WorkflowFailureError:
+        # A saga that rolls back still returns a result. A workflow without one counts as terminated.
         return TERMINATED
 
 
@@ -328,6 +335,7 @@ async def read_end(saga_id: str) -> LineEnd:
     """Return the outcome of a line that an earlier swarm run started. Raises a retryable error while its saga runs."""
     end = await end_if_closed(activity.client(), saga_id)
     if end is None:
+        # Temporal's retries do the polling. ``BENIGN`` keeps this expected error out of its warnings and metrics.
         raise ApplicationError(
             f"{saga_id} is still running",
             next_retry_delay=timedelta(milliseconds=500),

@@ -3,6 +3,9 @@
 A swarm keeps only how each attempt has ended, so a report reads the answers and causes from the lines' sagas. Those can
 also be ahead of the swarm. Say a line ends as ``compensating``, because a provider is down, and its refund succeeds an
 hour later. The swarm never hears of that. This module finds such *late rollbacks*, so that the line can be tried again.
+
+``known`` is what Temporal has of a swarm: a ``SwarmStatus`` while it runs, and a ``SwarmState`` after it has ended. A
+line's *place* is its position in the batch. A line is *withdrawn* if a corrected file has left it out.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ from countermand.saga.recovery.sagas import read_saga, read_state
 T = TypeVar("T")
 
 FILE_MEMO = "file"
-"""The memo of a swarm's workflow that holds the name of the batch's file."""
+"""The key of the file's name in the Temporal memo of a swarm's workflow, which a list of workflows shows."""
 
 POLL_INTERVAL = timedelta(milliseconds=300)
 """The time between two queries for the progress of a running swarm."""
@@ -142,11 +145,13 @@ class _LineSaga(NamedTuple):
     def money(self, tools: Toolset) -> MoneyMoved:
         """What the saga took and returned, including the refunds of a rollback that finished after its line."""
         if self.result is None:
+            # The amounts come from the tool messages in the result, which a terminated saga lacks.
             return MoneyMoved(taken={}, returned={})
         moved = money_moved(self.result, tools)
         is_compensated = self.report.state is SagaState.COMPENSATED
         was_compensated = self.result.saga.state is SagaState.COMPENSATED
         if is_compensated and not was_compensated:
+            # The result predates the last undos. A complete rollback has returned all that the saga took.
             return MoneyMoved(taken=moved.taken, returned=moved.taken)
         return moved
 
@@ -185,7 +190,10 @@ async def read_report(client: Client, batch_id: str) -> SwarmReport:
 def summarize(
     batch_id: str, lines: list[ReportLine], executions: list[WorkflowExecution], *, total: int
 ) -> SwarmReport:
-    """Add the totals to a batch's lines."""
+    """Add the totals to the lines that have ended.
+
+    ``executions`` are the workflows of the batch's sagas, and ``total`` also counts the lines that have not ended.
+    """
     sums_by_state: dict[Ending, Sums] = {}
     for state in {line.state for line in lines}:
         sums_by_state[state] = _sums([line for line in lines if line.state is state])
@@ -212,6 +220,7 @@ async def read_failures(client: Client, batch_id: str) -> tuple[Failures, ...]:
     attempts = await read_ended_attempts(client, known)
     last = attempts.last()
     places = sorted(last.keys() - set(known.withdrawn))
+    # The saga of a line without effects has committed too, so it has no cause to report.
     failed = [last[place] for place in places if last[place].state not in {Ending.COMMITTED, Ending.NO_EFFECT}]
     if not failed:
         return ()
@@ -306,7 +315,8 @@ async def _read_attempt(client: Client, batch_id: str, line: Line, ended: EndedA
     try:
         result = await client.get_workflow_handle_for(GraphTurn.run, saga).result()
     except WorkflowFailureError:
-        # The saga was terminated, so its report comes from its recovery.
+        # The saga was terminated, so its report comes from its recovery. If Temporal has no state for the saga, the
+        # ending that the swarm recorded is used.
         detail = await read_saga(client, saga)
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})
         report = SagaReport.model_validate(fields | {"id": saga, "state": detail.state or ended.state})
@@ -418,7 +428,7 @@ async def newest_run(client: Client, batch_id: str) -> tuple[str | None, Workflo
 
 
 async def read_start_state(client: Client, batch_id: str) -> SwarmState | None:
-    """The state that the newest run of a terminated swarm started with; None if there is no run."""
+    """The input of a swarm's newest run, the only state that a terminated swarm leaves; None if there is no run."""
     return await if_found(read_start_input(client, f"{SWARM}{batch_id}", SwarmState))
 
 
@@ -433,6 +443,7 @@ async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -
         return []
     lines = await if_found(load_lines(client, known.batch))
     if lines is None:
+        # The batch's pages have expired, and the ids of its sagas can't be derived without its lines.
         return []
 
     async def check(attempt: EndedAttempt) -> LateRollback | None:
@@ -442,12 +453,12 @@ async def find_late_rollbacks(client: Client, known: SwarmStatus | SwarmState) -
         end = await if_found(end_if_closed(client, saga))
         if end is None:
             return None
-        # The finished rollback has returned whatever the line had kept when it ended.
+        # ``end`` has the amounts as they were when the line ended. The finished rollback has returned the rest.
         return LateRollback(attempt=attempt, returned=Counter(end.taken) - Counter(end.returned))
 
     return [rollback for rollback in await bounded_gather(check, unfinished) if rollback]
 
 
 async def up_to_date(client: Client, known: SwarmState) -> SwarmState:
-    """Return a stopped swarm's state, updated with the rollbacks that finished after their lines had ended."""
+    """Return an ended swarm's state, updated with the rollbacks that finished after their lines had ended."""
     return known.after(await find_late_rollbacks(client, known))

@@ -1,5 +1,13 @@
 """The state of a swarm: what its workflow starts with, continues with and returns, and what its clients read.
 
+A line's *place* is its position in the batch, from 0. Each *attempt* at a line is a saga of its own. These words are
+also used throughout:
+
+- *paused*: the swarm starts no more lines. It is also *stopped* if it has paused itself, after too many failures.
+- *pending*: a running line waits for a provider to finish a step, such as a bank transfer that takes days.
+- *withdrawn*: the user has run a corrected file that no longer has the line.
+- *taken*, *returned*: the money that the lines have charged, and how much of it they have refunded.
+
 The field names are part of the histories of running swarms: never rename them.
 """
 
@@ -49,6 +57,7 @@ MAX_ATTEMPTS = 300_000
 """The most attempts at a batch's lines, over all retries; their states have to fit into a payload of 2 MB."""
 
 _WITHOUT_EFFECT = {state for state in Ending if not state.placed}
+"""The endings after which no effect remains: the line was rolled back completely, or it never had an effect."""
 
 
 # The attempts at a batch's lines that have ended.
@@ -160,7 +169,7 @@ class StopAfter(Frozen):
 
 
 class Streak(Frozen):
-    """The lines that have ended last, if all of them have failed for one ``reason``."""
+    """How many lines in a row have just failed for one ``reason``, such as a used-up quota. Many pause a swarm."""
 
     reason: str = ""
     lines: int = 0
@@ -228,7 +237,7 @@ class SwarmState(Frozen):
         returned = Counter(self.returned)
         states = [*self.ended.states]
         for index, attempt in enumerate(self.ended):
-            # An attempt's state is part of the key, so one that is marked already does not match again.
+            # A rollback may be reported twice. It names the attempt with its old state, so it matches only once.
             if attempt in refunds:
                 states[index] = Ending.COMPENSATED
                 returned.update(refunds[attempt])
@@ -245,6 +254,7 @@ class SwarmState(Frozen):
                 "cancelled": False,
                 "failed": 0,
                 "streak": Streak(),
+                # A line may have ended its wait while no swarm ran to receive its signal.
                 "pending": {},
                 # If the swarm was cancelled during a retry, a failed line may be in ``again`` already.
                 "again": tuple(dict.fromkeys((*self.again, *failures))),
@@ -282,6 +292,7 @@ def status_of(state: SwarmState, *, running: int = 0) -> SwarmStatus:
     """The status of a swarm, from its state."""
     last = state.ended.last_states
     states = Counter(last.values())
+    # A withdrawn line keeps its attempts in ``ended``, but no longer counts as a line of the batch.
     states.subtract(last[place] for place in state.withdrawn if place in last)
     return SwarmStatus(
         batch=state.batch,

@@ -7,6 +7,9 @@ the running lines first. Their sagas outlive the run that has started them, and 
     run 2    tries to start 498 and 499, finds that their sagas exist, and waits for them; then starts 500, 501, ...
 
 A swarm that was terminated is resumed in the same way, from the state with which its last run began.
+
+A *run* is here one run of this workflow. A *slot* is one of the ``concurrency`` lines that may run at once. A line is
+*pending* while it waits for a provider to finish a step, perhaps for days; it then takes no slot.
 """
 
 import asyncio
@@ -93,6 +96,7 @@ class Swarm:
         """Run all lines to completion and return the final state, in which ``ended`` has an entry for each attempt."""
         work = asyncio.create_task(self._work())
         try:
+            # A cancel must not interrupt ``_work``, which may hold a line that is neither queued nor running.
             await asyncio.shield(work)
             # The next run waits for the sagas of this one, so Temporal must have all of them.
             await workflow.wait_condition(self._all_started)
@@ -108,6 +112,7 @@ class Swarm:
         self._cancelled = True
         task = asyncio.current_task()
         if task is not None:
+            # The cancel is handled here, so asyncio must no longer regard this task as being cancelled.
             task.uncancel()
         await uninterrupted(self._cancel_running())
         await uninterrupted(work)
@@ -115,7 +120,7 @@ class Swarm:
 
     def _running_places(self) -> tuple[int, ...]:
         """The places of the running lines, in the order in which the next run takes them over."""
-        # Pending lines need no slot. Behind the others, they would have to wait until one is free.
+        # Pending lines come first. The next run takes a line over only while a slot is free, and they fill none.
         pending = [place for place, attempt in self._running.items() if attempt.saga_id in self._pending]
         active = [place for place, attempt in self._running.items() if attempt.saga_id not in self._pending]
         return (*pending, *active)
@@ -155,6 +160,7 @@ class Swarm:
         if wait is None:
             self._pending.pop(saga, None)
         elif len(self._pending) < MAX_PENDING:
+            # Above this limit a waiting line keeps its slot, which bounds the number of running sagas.
             self._pending[saga] = wait
 
     @workflow.query(name="countermand.status")
@@ -172,6 +178,7 @@ class Swarm:
         return [Attempt(place, attempts.get(place, 0) + 1) for place in places]
 
     def _has_waiting(self) -> bool:
+        """Whether any line is left for this run to start, or to take over from the previous run."""
         return bool(self._again) or self._next < self._start.batch.lines
 
     def _is_unfinished(self) -> bool:
@@ -182,7 +189,8 @@ class Swarm:
 
     def _is_run_full(self) -> bool:
         """Whether this run should start no more lines, and continue as new."""
-        # Lines that are taken over from the previous run count as started. The limit leaves room for new ones too.
+        # The lines that this run takes over count as started: up to ``concurrency``, and the pending ones. If they
+        # could fill the run, the swarm would continue as new forever, without starting a new line.
         limit = max(self._start.lines_per_run, 2 * self._start.concurrency) + len(self._start.pending)
         return self._started_in_run >= limit or workflow.info().is_continue_as_new_suggested()
 
@@ -230,6 +238,7 @@ class Swarm:
     async def _line(self, place: int) -> Line:
         """Return the line at a place. Each page is fetched once in a run, when its first line is needed."""
         refs = self._start.batch.pages
+        # The line is on the last page that begins at or before its place.
         number = bisect_right(refs, place, key=lambda ref: ref.first) - 1
         if number not in self._pages:
             self._pages[number] = await fetch_page(refs[number])
@@ -246,6 +255,7 @@ class Swarm:
         self._pending.pop(attempt.saga_id, None)
 
         self._streak = self._streak.after(end.reason)
+        # A line without any effect counts as failed too, since its request was not carried out.
         if end.state is not Ending.COMMITTED:
             self._count_failure()
 
@@ -259,10 +269,12 @@ class Swarm:
 
     def _why_pause(self) -> str:
         """Return why the swarm starts no more lines after a failure, or an empty string if it continues."""
+        # The user's own limit (``--stop-after-failures``) replaces the default rule below.
         if stop := self._start.stop_after:
             return f"{self._failed} lines failed" if stop.reached(self._failed, self._start.batch.lines) else ""
         # Failures often end sooner than the successes that run with them, so a streak below the concurrency is normal.
         is_long = self._streak.lines >= max(_SHORTEST_STREAK, self._start.concurrency)
+        # With no line left to start, a pause would prevent nothing.
         if is_long and self._has_waiting():
             return f"{self._streak.lines} lines in a row failed for one reason"
         return ""
@@ -270,8 +282,9 @@ class Swarm:
     async def _run_saga(self, attempt: Attempt, line: Line) -> LineEnd:
         """Start the attempt's saga, unless an earlier run has started it, and wait for its end."""
         if wait := self._pending.get(attempt.saga_id):
-            # An earlier run has started this line, which now waits for a provider, perhaps for days. So this waits for
-            # its signal before it begins to poll. The wait is limited, because a terminated line sends no signal.
+            # An earlier run has started this line, which now waits for a provider, perhaps for days. ``wait_for_end``
+            # polls twice a second, so it begins only after the signal ``line_waits`` has ended that wait. A terminated
+            # line sends no signal, so polling also begins at the wait's deadline, which may have passed already.
             attempt.started = True
             left = max(wait.deadline - workflow.now(), timedelta(seconds=1))
             await wait_until(lambda: self._cancelled or attempt.saga_id not in self._pending, within=left)
@@ -280,6 +293,7 @@ class Swarm:
         try:
             child = await start_turn(self._turn_for(line), attempt.saga_id)
         except WorkflowAlreadyStartedError:
+            # The saga is the child of an earlier run, so this run can't await its result, and has to poll.
             attempt.started = True
             return await wait_for_end(attempt.saga_id)
         attempt.started = True
@@ -302,7 +316,7 @@ class Swarm:
         )
 
     async def _cancel_running(self) -> None:
-        """Cancel every running saga; ``_work`` waits until they have ended."""
+        """Request the cancellation of every running saga, without waiting for its rollback."""
         await workflow.wait_condition(self._all_started)
         reason = workflow.cancellation_reason() or "the swarm was cancelled"
         await asyncio.gather(*(cancel_workflow(attempt.saga_id, reason) for attempt in self._running.values()))
