@@ -46,7 +46,7 @@ ENTRY_POINTS = "countermand.tools"
 
 _VARIABLE = "COUNTERMAND_TOOLS"
 _FALLBACK = "fallback"
-"""The name of an entry point that is loaded only if there is no other toolset."""
+"""The name of an entry point that is loaded only if there is no other toolset. The demo's package uses it."""
 
 
 # A pack's simulated providers, which a visitor can break to see a rollback: on the page, and in ``chat``.
@@ -176,6 +176,7 @@ class Pack(Toolset):
         if self.graph is None:
             raise CountermandError("no loaded pack has a graph: name one")
         graph: Any = import_named(self.graph, "a pack")
+        # Only a compiled graph has this method. Its class is not imported here, because that import is slow.
         if not hasattr(graph, "get_subgraphs"):
             raise ToolDeclarationError(f"a pack names {self.graph!r} as its graph, which is not a compiled graph")
         return graph
@@ -238,13 +239,18 @@ def load_tools(names: str = "") -> Pack:
 
 
 def import_named(name: str, source: str, *, local: bool = True) -> object:
-    """Import and return ``module:attribute``. Raises ``ToolDeclarationError``, citing ``source`` as its origin."""
+    """Import and return ``module:attribute``. With ``local``, the module may be in the current folder.
+
+    Raises:
+        ToolDeclarationError: The import failed. The message cites ``source``, the setting or option that gave the name.
+    """
     if local and str(Path.cwd()) not in sys.path:
         # As with ``python -m``, a module can be in the current folder.
         sys.path.append(str(Path.cwd()))
     try:
         return pkgutil.resolve_name(name)
     except CountermandError:
+        # The module has, say, declared a tool wrongly, and that error already explains itself.
         raise
     except Exception as error:
         # Third-party code can raise anything; report it together with the setting that named the module.
@@ -255,7 +261,7 @@ def import_named(name: str, source: str, *, local: bool = True) -> object:
 def _load(name: str, source: str) -> Toolset:
     """Import a toolset. Only a name from the user's own setting may refer to a module in the current folder."""
     named = import_named(name, source, local=source == _VARIABLE)
-    # A ``Countermand`` stands for its tools.
+    # The name may also be that of a ``Countermand`` object, which has its toolset in ``tools``.
     toolset = getattr(named, "tools", named)
     if not isinstance(toolset, Toolset):
         raise ToolDeclarationError(

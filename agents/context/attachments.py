@@ -37,7 +37,9 @@ class Attachment(Frozen):
     id: uuid.UUID
     name: str = Field(max_length=255)
     mime_type: str = Field(max_length=255)
+    # The factor leaves room for base64, which is a third longer than the file.
     parts: int = Field(ge=1, le=2 * MAX_FILE_BYTES // _PART)
+    # A message that is sent again has stored its files under new ids, so only their digests show that it is a repeat.
     sha256: str = Field(max_length=64, description="Of its content: a repeated message has stored its files again.")
 
     def workflow_ids(self, tenant: str) -> list[str]:
@@ -49,6 +51,7 @@ class Attachment(Frozen):
 
 
 Attachments = Annotated[tuple[Attachment, ...], Field(max_length=MAX_ATTACHMENTS, exclude_if=lambda files: not files)]
+"""The files of a message, as a field of a model. The field is not serialized if there are none."""
 
 
 async def store_file(
@@ -58,6 +61,7 @@ async def store_file(
     if not 0 < len(content) <= MAX_FILE_BYTES:
         raise CountermandError(f"{name} has {len(content):,} bytes: attach a file of 1 to {MAX_FILE_BYTES:,} bytes")
     if _is_text(mime_type):
+        # Secrets such as card numbers are masked before they are stored, as they are in a message's own text.
         content = masked(content.decode(errors="replace")).encode()
 
     encoded = b64encode(content).decode()
@@ -110,6 +114,7 @@ class AttachmentReader:
                 part = await if_found(read_start_input(activity.client(), part_id, str))
             if part is None:
                 return None
+            # Unlike an assignment, this does not extend the life of a cached part.
             self._parts.setdefault(part_id, part)
             content += part
         return content

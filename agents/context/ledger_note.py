@@ -1,4 +1,8 @@
-"""Describes a conversation's transactions from their ledgers, since a model's summary may omit or invent effects."""
+"""Describes a conversation's transactions from their ledgers, since a model's summary may omit or invent effects.
+
+A saga's *ledger* is the list of its steps and their outcomes, as Temporal has recorded them. When a summary replaces
+the old messages of a long conversation, the model gets this description with it.
+"""
 
 import json
 from collections import deque
@@ -53,6 +57,7 @@ async def _describe_saga(client: Client, saga_id: str) -> str:
     except SagaNotFound:
         return f"- {saga_id}: its record has expired"
     cause = f" ({saga.cause.kind})" if saga.cause else ""
+    # A refused step has had no effect.
     steps = "; ".join(_describe_step(step) for step in saga.steps if step.outcome is not Outcome.REFUSED)
     return f"- {saga_id}: {saga.state or 'unknown'}{cause}. {steps}"[:_MAX_LINE]
 

@@ -5,6 +5,7 @@ turn that is rolled back may end on a call without a result, for example, and ou
 message in a row. ``refuse_open_calls`` repairs the first case, and ``provider_messages`` the second.
 
 This module also marks the *notices* that Countermand adds to a conversation, and keeps a transcript within its size.
+An *edit* is a user's change of an earlier message, which *withdraws* that message's turn and all later ones.
 """
 
 import re
@@ -39,7 +40,8 @@ def _without_defaults(message: AnyMessage) -> JsonObject:
     if isinstance(message, ToolMessage) and message.status == "error":
         # In a user's graph, the error text comes from the tool itself, and may contain secrets.
         message = message.model_copy(update={"content": masked(message.text)})
-    # LangChain gives messages random ids, which would differ in a replay.
+    # LangChain gives messages random ids, which would differ in a replay. ``type`` is a default too, but it is needed
+    # to read the message again.
     return {"type": message.type, **message.model_dump(mode="json", exclude={"id"}, exclude_defaults=True)}
 
 
@@ -198,6 +200,7 @@ def _renamed(block: object, replaced: Mapping[str | None, ToolCall]) -> object:
     if not isinstance(block, dict):
         return block
     fields = cast("dict[str, Any]", block)
+    # In the blocks of OpenAI's Responses API, ``id`` names the block itself, and ``call_id`` the call.
     key = "call_id" if "call_id" in fields else "id"
     if key not in fields or fields[key] not in replaced:
         return fields
@@ -211,6 +214,7 @@ def _valid_call(call: ToolCall, used_ids: set[str | None]) -> ToolCall:
     if not _TOOL_NAME.fullmatch(call["name"]):
         valid["name"] = _INVALID_NAME
     if call["id"] in used_ids or not _CALL_ID.fullmatch(call["id"] or ""):
+        # ``used_ids`` grows with every call, so its size makes a new id, and the same one in every request.
         valid["id"] = f"renamed_{len(used_ids)}"
     used_ids.add(valid["id"])
     return valid
@@ -287,7 +291,7 @@ def edit_notices(withdrawn: Withdrawn, late_notices: Sequence[AnyMessage]) -> li
     if withdrawn.remains:
         calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
         text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"
-        # Not in the user's name: the policy trusts the values that the user has written.
+        # This is an AI message, because the policy trusts any value in a user's message, and these came from a model.
         notices.append(as_notice(AIMessage(text), Notice.EDIT))
     if not notices:
         return []

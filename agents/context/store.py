@@ -24,7 +24,7 @@ from countermand.saga.storage.envelope import Undecodable
 
 STEP = "step"
 TEXT = "text"
-"""The kinds of events in a session's feed."""
+"""The kinds of events in a session's *feed*, the stream from which clients show the progress of a turn."""
 
 EXPIRED = "the conversation's state has expired, or was erased: start a new conversation"
 
@@ -54,6 +54,7 @@ class ConversationStore:
             return cached
 
         stored = await asyncio.to_thread(self._load, ref)
+        # ``stored.ref`` is computed from the content, so it differs if the checkpoint holds anything else.
         if stored is None or stored.ref != ref or stored.tenant != tenant:
             return None
         await self._cache(stored)
@@ -70,6 +71,7 @@ class ConversationStore:
         try:
             saved = self.checkpointer.get_tuple(at)
         except Undecodable:
+            # The row was altered, or is encrypted with a key that this process lacks. It counts as missing.
             return None
         if saved is None:
             return None
@@ -79,6 +81,7 @@ class ConversationStore:
         checkpoint = empty_checkpoint()
         checkpoint["id"] = _checkpoint_id(context.ref)
         checkpoint["channel_values"] = {_CHANNEL: context.canonical}
+        # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
         checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
         thread: RunnableConfig = {"configurable": _thread_of(context.ref)}
         self.checkpointer.put(thread, checkpoint, {"step": context.version}, checkpoint["channel_versions"])
@@ -106,7 +109,7 @@ def step_watcher(feed: Feed) -> Watcher:
     async def watch(call: StepContext, phase: Phase) -> None:
         if call.session is None:
             return
-        # An undo has a key of its own.
+        # ``key`` is the idempotency key of this request. An undo has one of its own, which differs from its step's.
         is_undo = call.key != call.step_key
         step: JsonObject = {
             "saga": call.saga_id,

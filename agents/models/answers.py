@@ -17,7 +17,7 @@ MAX_SHOWN = 80
 
 
 class Finish(StrEnum):
-    """Why an answer ended."""
+    """Why an answer ended. ``CUT`` is at the length limit; ``BROKEN_OFF`` is by an error, such as a lost stream."""
 
     COMPLETE = "complete"
     CUT = "cut"
@@ -47,7 +47,7 @@ FINISH_REASONS: Mapping[Finish, str] = {
     Finish.FILTERED: "content_filter",
     Finish.REFUSED: "refusal",
 }
-"""The ``finish_reason`` that marks each of these in a message; the others need none."""
+"""The ``finish_reason`` to write into a partial answer that looks complete, so that ``finish_of`` recognizes it."""
 
 _PROVIDER_REASONS: Mapping[Finish, tuple[str, ...]] = {
     Finish.CUT: (
@@ -92,7 +92,8 @@ def finish_of(answer: AIMessage, *, reason_expected: bool) -> Finish:
 
     Args:
         answer: As the provider's client returned it, or its merged chunks.
-        reason_expected: Whether a missing reason means that the answer broke off.
+        reason_expected: Whether this provider gives every complete answer a finish reason. If so, an answer without one
+            has broken off, as when a stream ends before its last chunk.
     """
     metadata = answer.response_metadata
     reason = _read_reason(metadata)
@@ -110,6 +111,7 @@ def finish_of(answer: AIMessage, *, reason_expected: bool) -> Finish:
 
 def why_incomplete(answer: AIMessage) -> str:
     """Return why an answer has not ended normally, as part of a sentence; or an empty string if it has."""
+    # The provider is unknown here. If a reason was expected and missing, ``malformed_calls.py`` has written one.
     finish = finish_of(answer, reason_expected=False)
     if finish.is_partial:
         return FINISH_DESCRIPTIONS[finish]

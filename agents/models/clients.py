@@ -31,7 +31,8 @@ def _with_timeout(timeout: float) -> Mapping[str, Any]:
 
 
 def _openai_options(timeout: float) -> Mapping[str, Any]:
-    # Without this, the client omits usage from streams if a base URL is set.
+    # Without ``stream_usage``, the client omits usage from streams if a base URL is set. It also has a limit of its own
+    # for the silence between two chunks, which would otherwise stay at its default.
     return {**_with_timeout(timeout), "stream_usage": True, "stream_chunk_timeout": timeout}
 
 
@@ -79,7 +80,7 @@ def _read_variable(name: str, valid: TypeAdapter[T], default: T, unit: str) -> T
 
 
 def scripted_model(name: str, path: Path) -> ScriptedModel:
-    """The model that follows a script, or the recorded messages in a JSON file."""
+    """The model that follows a YAML script, or the recorded messages in a JSON file."""
     if not path.is_file():
         raise ModelUnavailable(f"script {str(path)!r} does not exist")
     if path.suffix != ".json":

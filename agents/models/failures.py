@@ -22,11 +22,13 @@ def is_temporary(error: BaseException) -> bool:
         # The call was cancelled, or the process is exiting.
         return False
     if isinstance(error, ApplicationError):
+        # Temporal's errors, such as our ``ScriptMismatch``, say themselves whether a retry can help.
         return not error.non_retryable
     if isinstance(error, CountermandError) or is_overflow(error):
         return False
     status = _status(error)
     is_client_error = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    # Server errors count as temporary, and so do errors without a status, such as a lost connection.
     return status in _TEMPORARY or not is_client_error
 
 

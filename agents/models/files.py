@@ -18,7 +18,10 @@ MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
 """The variable for a folder whose scripts every workflow may use."""
 
 _EXTENSIONS = frozenset({".yaml", ".yml", ".json"})
+"""The extensions of scripts. A workflow can't make a worker read other files in the ``MODEL_FOLDER``."""
+
 _GRANTS = "models"
+"""The folder, within the state folder, that has one empty file for each model that the user has allowed."""
 
 _grant_folder: ContextVar[Path | None] = ContextVar("grant_folder", default=None)
 

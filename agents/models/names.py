@@ -1,4 +1,8 @@
-"""The names of chat models, and what a name requires: a file, a package, an API key."""
+"""The names of chat models, and what a name requires: a file, a package, an API key.
+
+The part of a name before its colon is its *kind*: ``script``, a provider such as ``openai``, or a key of ``models``.
+Those are the application's own, from its pack: each is a ready model, or a factory that takes the rest of the name.
+"""
 
 import os
 import re
@@ -87,5 +91,5 @@ def check_provider(name: str, models: Models) -> None:
 def reports_finish_reason(name: str, *, streamed: bool) -> bool:
     """Whether the provider gives every complete answer a finish reason, so that one without it broke off."""
     kind = name.partition(":")[0]
-    # Ollama's client always streams.
+    # Only a stream can end early without an error. Ollama's client streams even if its caller does not.
     return kind == "ollama" or (streamed and kind in _PROVIDERS)

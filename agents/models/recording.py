@@ -131,7 +131,11 @@ class _References:
 
 
 def _key(field: str, value: str | int) -> tuple[str, str | int]:
-    """Return the key by which an id is matched. A number includes its field's name, since it may be a quantity."""
+    """Return the key by which an argument is matched with an id from a result.
+
+    An id such as ``"q_17"`` matches in any field. A number may also be a quantity, so ``order_id=2`` must not match
+    ``count=2``: its key includes what its field refers to (``kind_of`` is "order" for ``order_id`` and ``orderIds``).
+    """
     if not str(value).isdecimal():
         return "", value
     return kind_of(field) or field, value
@@ -149,7 +153,7 @@ def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[_Foun
     """Yield the values in a result whose fields are named like ids."""
     if isinstance(value, dict):
         for name, inner in value.items():
-            # A reference can't spell other names.
+            # A reference's path has no quoting, so it can't name a field such as "order-id".
             if name.isidentifier():
                 yield from _ids_in(inner, f"{path}.{name}", name)
     elif isinstance(value, list):
@@ -171,6 +175,7 @@ def _steps(replies: list[BaseMessage], references: _References) -> list[JsonObje
             tool_by_call_id.update({call["id"]: call["name"] for call in reply.tool_calls})
             steps.append(_step_with_calls(reply, references))
         elif isinstance(reply, AIMessage):
+            # Of several answers without calls, such as a reply and a rollback's report, the last one is kept.
             answer = reply.text
     return [*steps, {"say": answer.strip() or "(The recording has no answer.)"}]
 

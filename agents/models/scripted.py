@@ -112,6 +112,7 @@ class OfflineModel(BaseChatModel):
     ) -> Iterator[ChatGenerationChunk]:
         """Yield the answer as a provider streams it: word by word, and then its calls and metadata."""
         answer = self.answer(messages)
+        # An answer without words still yields one chunk, because LangChain raises an error for an empty stream.
         for word in split_words(answer.text) or [answer.text]:
             yield ChatGenerationChunk(message=AIMessageChunk(content=word))
 
@@ -128,7 +129,7 @@ class OfflineModel(BaseChatModel):
     async def _astream(
         self, messages: list[BaseMessage], *args: Any, **kwargs: Any
     ) -> AsyncIterator[ChatGenerationChunk]:
-        # LangChain's default switches threads for every word.
+        # LangChain's default hands every word to a thread separately. This needs one switch for the whole answer.
         for chunk in await asyncio.to_thread(lambda: list(self._stream(messages))):
             yield chunk
 
@@ -294,21 +295,21 @@ class ScriptedModel(OfflineModel):
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         # Each earlier answer in the conversation has used up one step.
-        no = sum(_is_scripted(message) for message in messages) + 1
-        where = f"{self.source}, step {no}"
-        if no > len(self.steps):
+        step_no = sum(_is_scripted(message) for message in messages) + 1
+        where = f"{self.source}, step {step_no}"
+        if step_no > len(self.steps):
             raise ScriptMismatch(
                 f"{where}: expected no more model calls, the script has {len(self.steps)} steps; "
                 f"got {_describe_last(messages)}"
             )
-        step = self.steps[no - 1]
+        step = self.steps[step_no - 1]
         self._check(where, step.expect, messages)
 
         calls = [
             ModelCall(
                 name=call.tool,
                 args=_fill_object(where, call.args, messages),
-                id=call.id or f"script-{no}-{n}",
+                id=call.id or f"script-{step_no}-{n}",
                 type="tool_call",
             )
             for n, call in enumerate(step.calls, start=1)
@@ -317,7 +318,7 @@ class ScriptedModel(OfflineModel):
             InvalidToolCall(
                 name=call.tool,
                 args=call.args,
-                id=call.id or f"script-{no}-raw-{n}",
+                id=call.id or f"script-{step_no}-raw-{n}",
                 error=f"not JSON: {call.args}",
                 type="invalid_tool_call",
             )
@@ -353,7 +354,7 @@ class ScriptedModel(OfflineModel):
 
 
 def _is_scripted(message: BaseMessage) -> bool:
-    """Whether a message is an answer of the model, and not the report of a rollback."""
+    """Whether a message is an answer of the model, and not one that Countermand has added, such as a rollback's."""
     return isinstance(message, AIMessage) and not is_any_notice(message)
 
 
@@ -382,6 +383,7 @@ def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[
     try:
         return _look_up(where, reference, messages)
     except (ScriptMismatch, json.JSONDecodeError):
+        # The result or its field is missing, or the tool has returned plain text.
         if reference["default"] is None:
             raise
         return json.loads(reference["default"])
@@ -402,6 +404,7 @@ def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessag
     # The result of a repeated call ends with a note for the model, which is not JSON.
     value: JsonValue = json.loads(results[at].removesuffix(ALREADY_DONE))
     for name in reference["path"].removeprefix(".").split("."):
+        # A path names a list's items by their index, as in ``.orders.0``.
         if isinstance(value, list):
             value = {str(place): item for place, item in enumerate(value)}
         if not isinstance(value, dict) or name not in value:
@@ -412,5 +415,5 @@ def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessag
 
 @lru_cache(maxsize=8)
 def _parse(text: str) -> tuple[ScriptStep, ...]:
-    """Parse a script's YAML. Cached, because every model call loads its script."""
+    """Parse a script's YAML. Cached, because a script is loaded to check a model's name, and again to create it."""
     return _STEPS.validate_python(yaml.safe_load(text))

@@ -89,7 +89,19 @@ def create_member(
     keeps_open: bool,
     max_model_calls: int,
 ) -> ChatGraph:
-    """Create the node of an agent. Raises ``TeamInvalid`` if ``tools`` lacks one that it names."""
+    """Create the node of an agent.
+
+    Args:
+        agent: Its description.
+        tools: All loaded tools, of which it gets those that it names.
+        handoffs: The tools with which it hands the conversation over to its colleagues.
+        shared_model: The team's model, for an agent without one of its own.
+        keeps_open: Whether the saga stays open between the user's messages, until an agent commits or aborts it.
+        max_model_calls: See ``Team``.
+
+    Raises:
+        TeamInvalid: ``tools`` lacks one that the agent names.
+    """
     offered = [*_tools_of(agent, tools), *handoffs]
 
     if agent.model is None or isinstance(agent.model, str):
@@ -97,6 +109,7 @@ def create_member(
         model = shared_model or _NoModel()
         middleware: list[Any] = [TurnMiddleware(model=agent.model or "", max_model_calls=max_model_calls)]
     else:
+        # The agent has a configured model of its own, which a turn's model must not replace.
         model = agent.model
         middleware = [TurnMiddleware(keeps_model=True, max_model_calls=max_model_calls)]
 
@@ -117,11 +130,12 @@ def _tools_of(agent: Agent, loaded: Toolset) -> list[SagaTool]:
     if unknown := set(agent.tools) - set(loaded):
         raise TeamInvalid(f"{agent.name} has the unknown tool {min(unknown)!r}: use one of {', '.join(sorted(loaded))}")
 
+    # ``loaded[name]`` is only a tool's declaration. ``declared`` has the objects that the application passed in.
     declared = {member.declaration.name: member for member in loaded.declared}
     tools: list[SagaTool] = []
     for name in agent.tools:
         if name == RUN_PLAN_SCRIPT:
-            # This tool is made below, from the agent's other tools.
+            # This tool runs a script of the model's, which calls the agent's other tools. It is made from them below.
             continue
         member = declared[name]
         if isinstance(member, BaseTool):

@@ -139,6 +139,7 @@ class Team(Frozen):
             policy=self._policy_with_agents(),
             keep_open=self.keep_open,
             budgets=self.model_budgets,
+            # A handoff has no effect. Without this, a rollback would report it as a call that it could not undo.
             reads=[HANDOFFS],
         )
 
@@ -178,6 +179,7 @@ class Team(Frozen):
 
 def _with_policy(content: JsonValue) -> JsonValue:
     """Move the policy's fields from the top level of a team's file into its ``policy``."""
+    # A file may also nest them under ``policy`` itself. Content that is no mapping is left for pydantic to reject.
     if not isinstance(content, dict) or "policy" in content:
         return content
     policy = {name: value for name, value in content.items() if name in Policy.model_fields}
