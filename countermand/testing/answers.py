@@ -46,6 +46,9 @@ class _Mismatch(NamedTuple):
 class RecordedAnswers(BaseCache):
     """An LLM cache that returns each recorded model answer once, updated with the ids and times of the current run.
 
+    Calls are matched by their ``after``: the messages that have followed the model's previous answer, which are mostly
+    the results of tools. ``volatile`` is a regular expression for texts that may differ between runs, such as a date.
+
     Attributes:
         calls: The recorded calls.
         is_recording: Whether the real model is asked, and its answers are added to ``calls``.
@@ -60,8 +63,9 @@ class RecordedAnswers(BaseCache):
         self.missing = ""
         self._volatile = volatile
         self._lock = threading.Lock()
-        # Calls that are passed in come from a bundle, which is masked, so prompts must be masked to match them.
-        # Calls that this cache records stay in memory, and keep the tokens that later runs must replace.
+        # A replay passes in the calls of a file, in which secrets are masked. Prompts must be masked to match these.
+        # ``check`` passes none, and records its own in memory. These stay unmasked: say a tool returns a new session
+        # token in each run. Only the real texts show which old token has become which new one.
         self._is_masked = bool(self.calls)
         self.clear()
 
@@ -202,7 +206,8 @@ def error_of(recorded: RecordedError) -> Exception:
     if recorded.cause is not None:
         error.__cause__ = error_of(recorded.cause)
     elif recorded.unanswered:
-        # This cause makes the call's outcome unknown, as it was in the recorded run.
+        # A timeout or a broken connection was behind the error, so the call's outcome was unknown. A timeout as the
+        # cause makes the saga reach the same conclusion now.
         error.__cause__ = TimeoutError("as in the recorded run")
     return error
 
@@ -211,6 +216,7 @@ def _exception_of(recorded: RecordedError) -> Exception:
     """Create an exception of the recorded class, or of a subclass with the same name."""
     original = _loaded_exception_class(recorded.type)
     if issubclass(original, ToolError):
+        # Countermand's own errors need only a message.
         return original(recorded.message)
 
     # The class's constructor may need objects that were not recorded, such as a response. A subclass skips it.

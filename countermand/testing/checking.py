@@ -5,6 +5,9 @@ providers' state before and after each run. Suppose that a conversation books a 
 fault: it records the model's answers, finds the two writes, and is revoked. Each later run replays those answers with
 one fault, such as a lost answer at the hotel. If the hotel's row then remains, that is a *gap*, and the report says how
 to close it.
+
+A *write* is a call with an effect, and the *target* is the write that gets a run's fault. The state is a mapping from
+*paths*, such as ``hotels 41``, to values. An effect is *left to a person* if its saga gives up on undoing it.
 """
 
 import asyncio
@@ -258,7 +261,7 @@ class _Checker:
                 yield await self._with_fault(step, point)
         if Fault.OTHER_CUSTOMERS in faults:
             yield await self._with_other_customers()
-        # The person's change stays, so this comes last.
+        # No undo removes the person's change, so it would still be at the providers in any later run.
         if Fault.EDITED_MEANWHILE in faults and self.edit is not None:
             yield await self._with_edit()
 
@@ -281,6 +284,7 @@ class _Checker:
             played = await self._converse(run)
             await run.revoke(played.saga_ids)
             if run.injector.target is None:
+                # The conversation has not made this write again. Say an irreversible call has taken the last seat.
                 fix = "a run did not get as far as the first: reset the providers before each, with stage="
                 return Trial(step=step, fault=point.fault, remains=(f"not reached: {played.problem}",), fix=fix)
             return await self._judge(step, run)
@@ -301,6 +305,7 @@ class _Checker:
             fix = "the edit was not tried: let the conversation commit, and let edit= change what the state shows"
             return Trial(step="all", fault=fault, remains=(played.problem or "no change",), fix=fix)
 
+        # The paths that the person has changed, and that the revocation has then changed again.
         erased = edited & differing(after_edit, after_revoke)
         if erased:
             culprits = [write.tool.name for write in run.injector.writes if write.undo_changed & erased]
@@ -342,18 +347,22 @@ class _Checker:
         await run.revoke(customers.third)
         without_both = await run.injector.state()
 
+        with_first = customers.states[1]
+        with_first_and_second = customers.states[2]
+
         left = run.left_to_a_person()
         second_has_refused = _are_refusals_of(customers.second, left)
         # After a refusal the second's effects remain, so the first can't be undone cleanly either.
         await run.revoke([] if second_has_refused else list(run.reports))
         if left and not second_has_refused:
-            # Nothing was written after the third customer, whose undos must therefore succeed.
+            # An undo has failed, and not in order to protect a later customer. Only the second's undos have that
+            # excuse, since nothing was written after the third.
             return await self._judge("all", run)
 
         if gap := _harm_by_second(run, customers, without_second):
             return gap
         if not second_has_refused:
-            if gap := _harm(run, expected=customers.states[1], found=without_both):
+            if gap := _harm(run, expected=with_first, found=without_both):
                 return gap
             return await self._judge("all", run)
 
@@ -362,7 +371,7 @@ class _Checker:
         for write in run.injector.writes:
             if write.was_undone and write.call.saga_id in customers.second:
                 undone_paths.update(write.changed)
-        if gap := _harm(run, expected=customers.states[2], found=without_both, ignored=undone_paths):
+        if gap := _harm(run, expected=with_first_and_second, found=without_both, ignored=undone_paths):
             return gap
         return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=("an undo refuses to erase later changes",))
 
@@ -399,6 +408,7 @@ class _Checker:
             for transaction in conversation.transactions:
                 self.undeclared.update(transaction.memo.undeclared)
         for saga_id in saga_ids:
+            # A saga has a cause only if it did not commit.
             if cause := run.reports[saga_id].cause:
                 self.undeclared.update(cause.undeclared)
                 problem = problem or cause.message
@@ -409,6 +419,7 @@ class _Checker:
         for function in self.messages:
             # In a thread, since a sync function would block this loop, on which the state is read.
             await result_of(partial(asyncio.to_thread, function))
+            # The injector lets a saga continue after a fault at an irreversible write, and rolls back any other.
             if injector.target and not injector.target.is_irreversible:
                 return
 
@@ -423,13 +434,16 @@ class _Checker:
         if unrestored:
             remains += describe_changes(unrestored, run.before, after)
         else:
+            # The undos have restored the state, but a repeated request may still have had a second effect meanwhile.
             remains += [f"twice: {path}" for path in injector.doubled]
 
+        # A write without a result was refused, or has never reached its provider.
         to_undo = [write for write in injector.writes if write.result is not None and not write.is_irreversible]
         if injector.point.fault is Fault.NONE:
+            # The first run shows what is wrong with a tool regardless of faults. The later runs are judged by that.
             self.broken = {write.tool.name for write, _ in left}
             self.broken.update(write.tool.name for write in to_undo if write.changed & unrestored)
-            # In other runs, a call may rightly change nothing: it comes after its undo, or repeats another's.
+            # Only here must each call change the state. A provider may rightly ignore a late or a repeated request.
             self.unseen = {write.tool.name for write in to_undo if not (write.changed or write.undo_changed)}
         unseen_tools = [write.tool.name for write in to_undo if write.tool.name in self.unseen]
 
@@ -459,9 +473,11 @@ class _Checker:
 
         changed_by_calls = {path for write in injector.writes for path in write.changed}
         for write in reversed(injector.writes):
-            if write.undo_changed & (unrestored - changed_by_calls):
+            undo_has_side_effects = bool(write.undo_changed & (unrestored - changed_by_calls))
+            if undo_has_side_effects:
                 yield _FIXES["others"].format(write.tool.name)
-            if write.changed & unrestored:
+            effect_remains = bool(write.changed & unrestored)
+            if effect_remains:
                 yield self._fix_for_undo(write, injector)
         if unrestored:
             yield _FIXES["outside"]
@@ -469,12 +485,15 @@ class _Checker:
     def _fixes_for_residual(self, write: Write, residual: Residual, injector: FaultInjector) -> Iterator[str]:
         """Yield advice for an effect that its saga has left to a person, the most direct cause first."""
         if residual.status is ResidualStatus.IN_DOUBT:
+            # The saga can't tell whether the call took effect. An undo by key need not know that, but an irreversible
+            # tool has no undo, so only a probe can help there.
             yield _FIXES["probe" if write.is_irreversible else "key"].format(write.tool.name)
         elif residual.status is ResidualStatus.IN_EFFECT:
             # The write has an undo, but an irreversible call has kept the saga from rolling back.
             for other in injector.writes:
                 if other.is_irreversible:
                     yield _FIXES["pivot"].format(other.tool.name)
+        # In a residual's message, the undo's own error follows the first colon.
         reason = residual.message.partition(": ")[2] or residual.message
         yield f"{self._fix_for_undo(write, injector)} ({reason})"
 
@@ -508,10 +527,12 @@ def _harm_by_second(run: WatchedRun, customers: _Customers, without_second: Stat
     by_third = differing(states[2], states[3]) - irreversible
 
     if (by_first & by_second) != (by_second & by_third):
-        # All three change an item of a list. Such an item has a new path after each change, so paths have no owner.
+        # The path of a list's item contains the item's value. Say all three customers lower the stock in one item,
+        # from 9 to 8, 7 and 6. The second then shares the path of 8 with the first, and that of 7 with the third. The
+        # path of 6 seems to be the third's alone, although the second's undo must change it. So we can't judge.
         return None
-    # A path belongs to a customer if no other has changed it. One that both others have changed, such as a count of
-    # double rooms, follows from all bookings.
+    # The second's undos may change what the second has changed, and also what both others have. Say two guests share
+    # a room, so that the number of rooms went 0, 1, 1, 2. Without the second guest, it rightly falls to 1.
     may_change = by_second | (by_first & by_third)
     return _harm(run, expected=states[3], found=without_second, ignored=may_change)
 
@@ -538,7 +559,8 @@ def _fault_points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
         for write in writes_of_saga:
             number += 1
             step = f"{number} {describe_call(write.tool.name, write.args)}"
-            # Nothing is undone after a saga's pivot, so one refusal is enough to show the gap there.
+            # Nothing is undone after a saga's pivot, so the faults that test an undo would all show the same gap there,
+            # and a refusal is enough. An irreversible write keeps its faults, which test its probe and its key.
             faults = [Fault.REFUSAL] if is_after_pivot and not write.is_irreversible else FAULTS_AT_A_WRITE
             for fault in faults:
                 if write.can_have(fault):

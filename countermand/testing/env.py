@@ -70,6 +70,7 @@ class SagaEnv:
             steps: The calls in order; those in a tuple run in parallel.
             run_timeout: When Temporal times the workflow out, to test recovery.
         """
+        # The rule of ownership keeps a model from using others' ids. Here the test itself chooses the arguments.
         plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=self.options)
         return await self.client.start_workflow(
             PlannedSaga.run, plan, id=self.new_id(), task_queue=self.task_queue, run_timeout=run_timeout
@@ -92,7 +93,8 @@ class SagaEnv:
         else:
             served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, pack)
             plugin_of(self.client).graphs.add(served.name, HostedGraph(graph))
-        # The runs need no queue of their own: a test has too few of them to take all the slots of its one worker.
+        # Normally a graph's runs have a task queue of their own, so that they can't take all the slots that their calls
+        # need. A test has too few runs for that, and its one worker serves only this queue.
         return served.model_copy(update={"run_queue": self.task_queue})
 
     async def start_turn(

@@ -4,6 +4,9 @@ The tools really run, and the fault is staged around them. For a lost answer at 
 reach the provider, sees that the state has gained the path ``rows 41``, and fails the activity instead of returning
 its result. The saga rolls back without that result. If ``rows 41`` is still there at the end, the injector's notes
 show that ``book`` has made it and that its undo has missed it.
+
+A *snapshot* is what a saga has read of the object that a call changes, including its version. The undo uses it to
+detect later changes. A *handoff* passes a call from its activity back to the graph, in which the tool's code runs.
 """
 
 import asyncio
@@ -126,7 +129,7 @@ class Write:
         if fault is Fault.STALE_VERSION:
             return self.tool.tracking is not None and self.tool.tracking.write_stale is not None
         if fault is Fault.REFUSAL:
-            # A queued call is sent after the commit, when a refusal can undo nothing.
+            # A call in the outbox is sent after the commit, when a refusal can undo nothing.
             return not (self.is_irreversible and self.tool.outbox)
         if fault is Fault.LOST_ANSWER:
             return True
@@ -220,7 +223,10 @@ class FaultInjector(ToolInterceptor):
         return await run()
 
     def _is_probe_of_unanswered_call(self) -> bool:
-        """Whether the running activity is the probe of a compensable target whose answer the fault has withheld."""
+        """Whether the running activity is the probe of a compensable target whose answer the fault has withheld.
+
+        An irreversible target has no undo to test. Its probe is the only way to learn its outcome, and must run.
+        """
         if self.target is None or self.target.is_irreversible:
             return False
         is_probe = activity.info().activity_type == f"{self.target.tool.name}.probe"
@@ -248,7 +254,8 @@ class FaultInjector(ToolInterceptor):
         )
         self.writes.append(write)
 
-        # For ``restore_tools``.
+        # The process keeps the tools and the callers' contexts of a saga only until that saga ends. A revocation after
+        # the commit needs them again, so ``restore_tools`` puts these two mappings back.
         tools = activities.used.get(saga_id, {})
         contexts = activities.contexts.get(saga_id, {})
         self._restorers.append(lambda: activities.used.update({saga_id: tools}))
@@ -268,11 +275,14 @@ class FaultInjector(ToolInterceptor):
         self.target = write
         fault = self.point.fault
         saga = activity.client().get_workflow_handle(write.call.saga_id)
-        # After an irreversible effect a saga only goes forward, so its conversation has to continue.
-        if fault is Fault.REFUSAL or not write.is_irreversible:
+        # After an irreversible effect a saga only goes forward, so its conversation has to continue. A refused call has
+        # no effect, even if its tool is irreversible.
+        will_roll_back = fault is Fault.REFUSAL or not write.is_irreversible
+        if will_roll_back:
             self._stop_model()
 
         if fault is Fault.REFUSAL:
+            # A graph may handle a refusal and continue. The cancel makes sure that the undos run.
             await saga.cancel(reason=_INJECTED)
             # A saga that gets the cancel and the refusal in one workflow task takes the call's outcome for unknown.
             # Any query is answered only after the saga has handled the cancel.
@@ -323,8 +333,8 @@ class FaultInjector(ToolInterceptor):
         with suppress(Exception):  # An error is lost like any other answer.
             await self._deliver(write, run, write.changed)
         if handoff := self._activities().handoffs.get(write.call.request or ""):
-            # The application would hand in a result that only Temporal has missed. But this answer is meant to be lost
-            # on its way from the provider, so the application must not have it either.
+            # The handoff keeps a copy of a result that no key or probe could find again, and gives it to the saga if
+            # the activity fails. But this answer is meant to be lost before it reaches the process, so drop the copy.
             handoff.only_evidence = None
 
     async def _deliver_with_extra_request(self, write: Write, run: _RunActivity) -> object:
@@ -378,9 +388,11 @@ class FaultInjector(ToolInterceptor):
         if write is None:
             return await run()
 
-        is_watch_check = step.check is not None
-        if write is self.target and self._early_undo and not is_watch_check:
-            # This undo has already run, before its call. Only the check of a watch may really run, and find the call.
+        # After an unanswered call, a saga watches for a late request: it repeats the undo from time to time. Each such
+        # repetition has a ``check``.
+        is_repetition = step.check is not None
+        if write is self.target and self._early_undo and not is_repetition:
+            # The first undo has already run, before its call. Only a repetition may really run, and find the call.
             if error := self._early_undo.exception():
                 raise failure(getattr(error, "message", repr(error)))
             return self._early_undo.result()
@@ -440,6 +452,7 @@ async def _effects_of(write: Write) -> State:
         probed = await tool.probe(write.call, load_recorded(tool.args, write.args))
         answer = probed.answer
     except StillPending:
+        # The provider has the request and is still working on it, so there is something to undo.
         answer = ProbeAnswer.LANDED
     except Exception as error:  # noqa: BLE001 - the effect is then not known to be gone
         answer = f"unknown ({error})"

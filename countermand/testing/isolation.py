@@ -40,10 +40,12 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         # The file tools and the audit log read these from the environment, not from the settings.
         stack.enter_context(_variable(f"{PREFIX}STATE_FOLDER", str(folder)))
         if os.environ.get(TEST_FOLDER):
+            # Under pytest, any new ``Settings`` takes its state folder from this variable, and ignores the one above.
             stack.enter_context(_variable(TEST_FOLDER, str(folder)))
         stack.enter_context(_variable(KEY_VARIABLE, (folder / KEY_FILE).read_text("utf-8")))
 
-        # Unlike the constructor, this reads no variables, which may name production's servers.
+        # Unlike the constructor, this reads no variables, which may name production's servers. Of the application's
+        # settings we keep only those that say how its sagas behave, such as the number of retries.
         sagas.settings = Settings.model_construct(
             **original.model_dump(include={*OF_BEHAVIOUR}),
             temporal_host=host,

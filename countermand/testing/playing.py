@@ -99,6 +99,8 @@ def _application_that_wrapped(graph: Graph) -> Countermand:
 class Conversation:
     """Runs a wrapped graph on a new thread in memory, and answers its interrupts as a user would.
 
+    Each input has a ``state``, which starts a new run, or answers to ``resume`` an interrupted one with, or both.
+
     Attributes:
         context: The graph's runtime context.
         recorder: Records the runs, or replays them.
@@ -127,10 +129,13 @@ class Conversation:
     async def _play(self, inputs: Sequence[RunInput]) -> None:
         original = cast("Wrapping", wrapping_of(self.graph))
         options = replace(original.options, principal=self.principal or original.options.principal)
+        # Whatever the user's ``on_rollback`` says, a rollback must end the conversation: the later inputs assume that
+        # the earlier ones have succeeded.
         wrapping = replace(original, options=options, on_rollback="raise", begin=self._begin)
 
         # LangGraph's server supplies a store to a graph that has none.
         store = InMemoryStore() if self.graph.store is None else self.graph.store
+        # LangGraph's cache of nodes is off, since a node that is cached from an earlier run would not make its calls.
         graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None, "store": store})
         config: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex, **inputs[0].configurable}}
 
@@ -163,7 +168,8 @@ class Conversation:
         approvals = {asked.id: asked.value for asked in thread.interrupts if _asks_for_approval(asked)}
 
         if thread.interrupts and unsent and unsent[0].resume:
-            # A message of ``check`` can be both a new input and an answer. It must not be spent on an approval.
+            # A text of ``check``, such as "Now add a hotel", answers the graph's own question if there is one. But it
+            # is no answer to a request for approval, and must then wait until it can be sent as a message.
             is_also_a_message = unsent[0].state is not None
             if not (is_also_a_message and approvals):
                 interrupt_ids = dict.fromkeys(asked.id for asked in thread.interrupts)
@@ -172,7 +178,8 @@ class Conversation:
         if not approvals:
             return None
         if approvals in answered_approvals:
-            # The graph asks the same again, so the answer of the run's own user does not count.
+            # We have answered this, and the graph asks again. So the policy has ``four_eyes``, under which users can't
+            # approve their own calls, and answering again would loop forever.
             raise CountermandError("a call needs another person's approval: test with Policy(four_eyes=False)")
         answered_approvals.append(approvals)
         return Command(resume={interrupt_id: self._decide(request) for interrupt_id, request in approvals.items()})
@@ -196,7 +203,11 @@ def _asks_for_approval(asked: Interrupt) -> bool:
 
 
 def _skip_needless_continuations(thread: StateSnapshot, unsent: deque[RunInput]) -> None:
-    """Drop the next inputs that only continued a recorded run, as after a change of workers, if this run has ended."""
+    """Drop the next inputs that only continued a recorded run, if the current run has ended without needing them.
+
+    Say a worker died during the recorded run, and another continued it from its checkpoint. The recording then has a
+    second input, without a state. Now the first input runs to the end, and nothing is left to continue.
+    """
     has_ended = not thread.next
     while has_ended and unsent and unsent[0].state is None:
         unsent.popleft()
@@ -239,7 +250,10 @@ class _Inbound(ActivityInboundInterceptor):
 
 
 def input_of(given: ExecuteActivityInput, kind: type[Frozen]) -> Any:  # noqa: ANN401 - a ``kind``
-    """Return an activity's input, decoding it as ``kind`` if it is raw, as for an application's dynamic activities."""
+    """Return an activity's input as a ``kind``.
+
+    An application's tools are served by a dynamic activity, to which Temporal passes a list of undecoded payloads.
+    """
     match given.args[0]:
         case [RawValue(payload)]:
             return activity.payload_converter().from_payload(payload, kind)
@@ -279,11 +293,14 @@ async def final_report(
 ) -> SagaReport:
     """Wait until a saga's rollback has ended or only a long watch is left, and return the saga's report.
 
+    A saga *watches* a call that got no answer, since the request may still arrive after its undo. It repeats that undo
+    from time to time, and each repetition is a *check*. A test does not wait for the end of a long watch.
+
     Args:
         client: Reads the saga.
         report: The saga's id, or its latest report. If the wait times out, the report from before it is returned.
         patience: Seconds to wait in addition to ``DEADLINE``.
-        checked: Also wait for the first check of a watch for late requests.
+        checked: Also wait for the first check of each watch.
     """
     if isinstance(report, str):
         report = (await read_saga(client, report)).as_report()

@@ -97,6 +97,7 @@ class Replacements:
         old_text, new_text = self._without_volatile(recorded, current)
         old_parts = _TOKEN.split(old_text)
         new_parts = _TOKEN.split(new_text)
+        # The loop below compares each token and the separator before it, which leaves out the text after the last one.
         is_same = len(old_parts) == len(new_parts) and old_parts[-1] == new_parts[-1]
 
         new_values = new_parts[1::2]
@@ -131,6 +132,7 @@ class Replacements:
         shared = set(_TOKEN.findall(old_text)) & set(_TOKEN.findall(new_text))
         self._given.update(text for text in shared if len(text) > _SHORT and text not in self._pairs)
 
+        # The current value may have the new ids, or still the recorded ones, as when the bundle answers for their tool.
         old_text_replaced = self._volatile.sub("…", _text(self.apply(recorded)))
         return new_text in {old_text, old_text_replaced}
 
@@ -154,6 +156,7 @@ class Replacements:
                 return self._apply_to_text(value, key)
             case int() | float() if not isinstance(value, bool):
                 replaced = self._apply_to_text(str(value), key)
+                # A number must remain a number, so it is kept if its replacement is a text such as "A41".
                 return json.loads(replaced) if _JSON_NUMBER.fullmatch(replaced) else value
             case _:
                 return value
@@ -170,6 +173,7 @@ class Replacements:
         if not pairs:
             return token.text
         if not token.text.isdecimal():
+            # A value such as "bk_7f3a" means the same wherever it appears.
             return pairs[-1].current
         pair = _choose_pair(token, pairs)
         return pair.current if pair else token.text
@@ -262,7 +266,8 @@ def _is_generated(token: _Token, new_value: str) -> bool:
     if any(_MONEY.fullmatch(text) or text.lower() in {"true", "false", "null", "none"} for text in both):
         return False
     if all(text.isdecimal() for text in both) and not token.words & _ID_WORDS:
-        # A counter may go from 9 to 10, but not from 120 to 12000.
+        # Nothing says what this number is, so it may be an id from a counter. That may go from 9 to 10 between two
+        # runs, but not from 120 to 12000.
         return abs(len(token.text) - len(new_value)) <= 1
     if is_named_as_generated or any(character.isdigit() for character in token.text + new_value):
         return True
@@ -277,6 +282,7 @@ def _is_random_code(token: _Token, new_value: str) -> bool:
     if token.words & _CODES and not any(text.islower() for text in both):
         # Such as the booking codes QWERTZ and ASDFGH, unlike the codes "approved" and "declined".
         return True
+    # Random letters such as "xKqPzr" fall into several words at their capitals, whereas "Denied" is one word.
     has_only_letters = all(text.isalpha() for text in both)
     has_plain_word = any(len(_WORD.findall(text)) == 1 for text in both)
     return has_only_letters and not has_plain_word

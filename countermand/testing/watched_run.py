@@ -1,4 +1,8 @@
-"""A run whose writes are watched: ends and revokes its sagas, and says what remains at the providers."""
+"""A run whose writes are watched: ends and revokes its sagas, and says what remains at the providers.
+
+A saga has a *watch* of its own, which is unrelated: after a call without an answer, the request may still arrive late.
+So the saga repeats that call's undo from time to time, and each repetition is a *check*.
+"""
 
 import asyncio
 import inspect
@@ -81,6 +85,7 @@ class WatchedRun:
         return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
 
     async def _final_report(self, saga: SagaReport | str) -> SagaReport:
+        # A provider may hide a change for its tool's ``lag_window``, and the rollback may wait that long to check.
         patience = max(write.tool.lag_window.total_seconds() for write in self.injector.writes)
         # An injected late request lands before the first check, so the rest of a watch can show nothing new.
         return await final_report(self.client, saga, patience, checked=True)

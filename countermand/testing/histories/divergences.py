@@ -215,10 +215,11 @@ async def _first_divergence(run: Run, tools: Toolset, workflows: Sequence[type])
     if len(current) < len(recorded):
         return _divergence(run, recorded[len(current)], "the code no longer issues it")
     # In a run that is still open, the code may rightly be ahead of the history.
-    closed = bool(recorded) and recorded[-1].kind == "result"
-    if closed and len(current) > len(recorded):
+    has_completed = bool(recorded) and recorded[-1].kind == "result"
+    if has_completed and len(current) > len(recorded):
         return _divergence(run, current[len(recorded)], "the code issues it, but the history does not contain it")
     if replay_error is not None:
+        # The captured commands agree, but Temporal has found another problem, such as a missing timer.
         message = f"{run.workflow_type} {run.workflow_id}: {' '.join(str(replay_error).split())}"
         return Divergence(
             workflow_id=run.workflow_id, workflow_type=run.workflow_type, event=None, command="", message=message

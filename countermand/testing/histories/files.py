@@ -79,7 +79,7 @@ async def export_histories(client: Client, saga_id: str) -> SagaHistories:
             continue
         listed = [run async for run in client.list_workflows(f"WorkflowId = {quoted(name)}")]
         listed.sort(key=lambda run: run.start_time)
-        # Visibility lags: the newest run may not be listed yet.
+        # Temporal updates its list of workflows with a delay, so the newest run may not be listed yet.
         earlier_ids = [run.run_id for run in listed if run.run_id != newest.run_id]
         for run_id in (*earlier_ids, newest.run_id):
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()

@@ -60,6 +60,7 @@ class BundledStep(Frozen):
         """Convert a recorded step, dropping its keys and times and masking its secrets."""
         result = step.result
         if result is not None:
+            # This field is an encoded copy of the result with its Python types. Secrets in it could not be masked.
             result = {name: value for name, value in result.items() if name != EXACT_VALUE}
         masked = cast("JsonObject", for_recording({"args": step.args, "result": result, "message": step.message}))
         undo = _UNDOS.get(step.compensation, "failed")
@@ -70,7 +71,7 @@ class Bundle(Frozen):
     """The recorded inputs and actions of a graph in one saga. A replay compares ``steps``, ``state`` and ``cause``.
 
     Attributes:
-        format: The version of these fields. The first is not written.
+        format: The version of these fields. A file omits it while it is 1, as it omits all defaults.
         contains: A note for the person who reads the file.
         graph: The graph, as ``--graph`` named it. It is never imported, since stored data must not choose code.
         served: Whether a worker ran the graph, which then got chat messages as its input.
@@ -90,7 +91,10 @@ class Bundle(Frozen):
 
     @property
     def tools(self) -> set[str]:
-        """The names of the tools that were called."""
+        """The names of the tools that were called.
+
+        A tool that steers the graph, such as a handoff, has no recorded result, and is named only in ``part_of_graph``.
+        """
         names = set(self.runs.part_of_graph)
         names.update(step.tool for step in self.steps)
         names.update(call.tool for call in self.runs.tool_calls)
@@ -135,7 +139,8 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
         cause = None
         steps = [step.model_copy(update={"undo": "none"}) for step in steps]
     if state is SagaState.COMPENSATING:
-        # The rollback still retries an undo, or watches for a late request. A replay waits for neither.
+        # The rollback still retries an undo, or waits in case an unanswered request arrives late. A replay waits for
+        # neither, so the bundle gets the state that the saga would reach if nothing more happened.
         has_failed_undo = any(step.undo == "failed" for step in steps)
         state = SagaState.NEEDS_ATTENTION if has_failed_undo else SagaState.COMPENSATED
 
@@ -210,6 +215,7 @@ def _problems(bundle: Bundle) -> Iterator[str]:
     if not bundle.runs.inputs or bundle.runs.inputs[0].state is None:
         yield "runs.inputs: the graph's first input is missing"
     for place, step in enumerate(bundle.steps):
+        # A saga refuses values that JSON can't carry exactly, such as huge integers, and values nested too deeply.
         why = violation(step.args) or violation(step.result)
         if why:
             yield f"steps.{place}: {why}"

@@ -60,6 +60,8 @@ class Comparison:
         ending = f"the saga ends as {self.now.state}"
         if self.now.cause:
             ending += f" ({self.now.cause}: {self.now.message})"
+        # Only the undo of a successful call gets the hint. That of an unanswered call may fail with correct code, as
+        # when the bundle can't say whether the undo would have found the effect.
         failed = [step for step in self.now.steps if step.undo == "failed" and step.outcome is Outcome.DONE]
         if not failed:
             return ending
@@ -82,7 +84,8 @@ class Comparison:
 
         for call in self.then.runs.tool_calls:
             is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
-            # A tool that is answered from the bundle makes none of its inner calls.
+            # Say the tool ``plan_trip`` called ``search`` in the recorded run. If the bundle now answers for
+            # ``plan_trip``, its code does not run, so the call of ``search`` is rightly missing.
             outer_tools_ran = all(self.player.real.includes_undeclared(outer) for outer in call.inside)
             if outer_tools_ran and not is_made:
                 yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"

@@ -48,6 +48,7 @@ def _ending_after_repair(bundle: Bundle) -> SagaState | None:
     if bundle.cause in {CauseKind.ERROR, CauseKind.BUG} and not was_refused:
         return SagaState.COMMITTED
     if bundle.state is SagaState.NEEDS_ATTENTION:
+        # The rollback itself was right, but it has left an effect. So the bug is in an undo.
         return SagaState.COMPENSATED
     return None
 

@@ -52,7 +52,9 @@ class ReplayOptions:
             if not any(fnmatchcase(name, pattern) for name in bundle.tools):
                 known = ", ".join(sorted(bundle.tools))
                 raise OptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
-        # A file alone must not make a tool run: either the user or the graph's code has to allow it.
+        # ``part_of_graph`` names the undeclared tools that must run because no result can replace them, such as a
+        # handoff. But a file alone must not make a tool run: the user has to list it in ``real``, or the graph's code
+        # has to call it harmless, in ``reads``.
         steering: set[str] = set()
         for pattern in reads:
             steering.update(name for name in bundle.runs.part_of_graph if fnmatchcase(name, pattern))

@@ -75,6 +75,7 @@ class Player(Recorder):
         unreachable: A message about the first undeclared tool that was refused because it has no stand-in.
     """
 
+    # By default LangChain only logs a callback's exception. ``on_tool_start`` needs its exception to stop the tool.
     raise_error = True
 
     def __init__(self, bundle: Bundle, replacements: Replacements, real: RealTools) -> None:
@@ -120,6 +121,7 @@ class Player(Recorder):
 
     @override
     def watch(self, invocation: Invocation, position: Position) -> Invocation:
+        """Route a declared tool's code through ``attempt``, and note its position for ``has_parallel_writes``."""
         if invocation.tool.declaration.undo:
             self._positions_of_writes.add(position)
         return super().watch(invocation, position)
@@ -127,7 +129,11 @@ class Player(Recorder):
     @override
     @contextmanager
     def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
-        """Supply the recorded result, so that the tool's code is skipped; or learn the ids that a real tool returns."""
+        """Supply the recorded result, so that the tool's code is skipped; or learn the ids that a real tool returns.
+
+        The caller runs the tool's code only if the yielded list is empty, and then appends the result. ``step`` is None
+        for a plain read, which is no step of the saga.
+        """
         name = invocation.tool.name
         args = for_recording(invocation.chosen)
         is_real = self.real.includes(name)
@@ -151,7 +157,8 @@ class Player(Recorder):
             return recorded.result or {}
         if not is_step:
             self._fail(tool, args)
-        # A call that was pending has its result only in its step.
+        # Say the tool returned ``Pending``, and the provider finished later. The recorder has then seen no result, but
+        # the saga's step has one, or else the message of the failure.
         step = self.step_of(tool, args)
         if step.result is None:
             raise ToolRefused(step.message)
@@ -169,7 +176,9 @@ class Player(Recorder):
         super().on_tool_start(serialized, input_str, **named)
         name = serialized["name"]
         run_id = named["run_id"]
+        # The recorder has just added this call to ``_undeclared``, unless its tool is declared.
         is_declared = run_id not in self._undeclared
+        # ``running_tool`` is set within the code of a declared tool, and that code runs only if the tool is real.
         is_part_of_real_tool = bool(running_tool.get())
         if is_declared or is_part_of_real_tool or self.real.includes_undeclared(name):
             return
@@ -200,6 +209,7 @@ class Player(Recorder):
             for tool in _undeclared_tools_in([*given, graph, *top_level]):
                 metadata = tool.metadata or {}
                 is_answered = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
+                # A tool may be found twice, in the graph and in its module, and gets only one stand-in.
                 if is_answered and _HAS_STAND_IN not in metadata:
                     stack.enter_context(replacing(tool, "metadata", metadata | {_HAS_STAND_IN: True}))
                     stack.enter_context(replacing(tool, "_run", self._stand_in(tool, "_run")))
@@ -212,6 +222,7 @@ class Player(Recorder):
 
         @wraps(code)
         def run(*given: object, **named: object) -> object:
+            # Within a tool's code, the config's callbacks have the tool's own run as their parent.
             run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
             if run_id in self._call_ids:
                 return self._answer(tool, run_id)
@@ -265,7 +276,7 @@ class Player(Recorder):
 
     def _expected_instead(self, tool: str) -> JsonValue:
         """Return the recorded call to show next to one that is not recorded: of the same tool, or else the next."""
-        # The calls of a typed tool are recorded only as steps.
+        # A tool over pydantic models runs on the worker, and not in the graph. Its calls are recorded only as steps.
         of_same_tool = [call for call in (*self._unused, *self._bundle.steps) if call.tool == tool]
         candidates = of_same_tool or self._unused
         if not candidates:

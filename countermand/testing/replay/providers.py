@@ -3,6 +3,10 @@
 The ``Player`` answers only for code that runs within the graph. Everything else that would reach a provider is an
 activity, and is intercepted here. If the bundle says that the undo of step 1 was done, that undo's activity returns
 success without running.
+
+A *typed* tool is declared over pydantic models, and its code runs in its activity. For other tools the activity has a
+*handoff*, which passes the call back to the graph. A handoff is *detached* if the activity runs the code itself, as it
+does for a typed tool, and for a call in the outbox.
 """
 
 from dataclasses import replace
@@ -71,7 +75,8 @@ class RecordedProviders(ToolInterceptor):
             return self._recorded_probe(tool, input_of(given, StepInput))
         if kind == "price":
             return self._player.step_of(tool, input_of(given, PriceInput).args).price
-        # A bundle has neither snapshots nor owners. So ``read`` sees nothing, and ``owns`` has no objection.
+        # ``read`` returns the object that a call is about to change, and ``owns`` the first id in the arguments that is
+        # not the user's. A bundle has recorded neither, so we return an empty object, and no id.
         return Snapshot() if kind == "read" else ""
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
@@ -81,10 +86,11 @@ class RecordedProviders(ToolInterceptor):
         is_real = self._player.real.includes(tool)
 
         handoff = self._sagas.activities.handoffs.get(step.call.request or "")
+        # The calls that a script makes share its request, and so find a handoff that is for the script's own tool.
         if handoff and handoff.tool.name == tool and not handoff.detached:
             # The tool's code runs in the graph, where the player answers for it.
             if not is_real:
-                # Tracking would read the real provider before and after the call.
+                # With ``tracking``, the activity would read the call's object from the real provider.
                 handoff.tool = replace(handoff.tool, tracking=None)
             return await super().around(given, inner)
 
@@ -106,13 +112,18 @@ class RecordedProviders(ToolInterceptor):
         return StepOutput(result=recorded.result, attempt=1)
 
     def _recorded_undo(self, undo: UndoInput) -> UndoOutput:
-        """End an undo as it has ended in the bundle. An undo that the bundle lacks succeeds, if it can be known to."""
+        """End an undo as it has ended in the bundle.
+
+        The recorded run may not have needed this undo, as when it committed and a fault is injected now. The undo then
+        succeeds, unless it gets no result and the bundle can't say that it would find the effect.
+        """
         recorded = self._player.step_of(undo.tool, undo.args, undo.call.step_no)
         tool = self._sagas.activities.tool_for(undo.call.saga_id, undo.tool)
         has_no_result = undo.result is None
 
         if has_no_result and tool:
-            # As after an injected lost answer. The real undo would be refused, by the tool's current declaration.
+            # Say the call's answer was lost by an injected fault. A real undo is refused without a result, unless the
+            # tool's current declaration has another way to find the effect.
             can_find_effect = tool.undoes_without_result(undo.call) or tool.probe
             if not can_find_effect:
                 raise failure("the call has no result, and neither a key nor a probe identifies its effect", REFUSED)
@@ -127,7 +138,8 @@ class RecordedProviders(ToolInterceptor):
         """Derive a probe's answer from the recorded outcome of its call."""
         recorded = self._player.step_of(tool, step.args, step.call.step_no)
         if recorded.outcome is Outcome.REFUSED:
-            # A failure is final, so the saga does not watch for a call that is known never to have landed.
+            # With "not landed" alone, the saga would wait in case the request arrives late. A ``failure`` tells it that
+            # the provider has rejected the call for good.
             return ProbeOutput(answer=ProbeAnswer.NOT_LANDED, failure=recorded.message or _AS_RECORDED)
         answer = ProbeAnswer.LANDED if recorded.outcome is Outcome.DONE else ProbeAnswer.UNKNOWN
         return ProbeOutput(answer=answer, result=recorded.result)

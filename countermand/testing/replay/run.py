@@ -151,6 +151,7 @@ class Replay:
             graph,
             context=self._options.context or self._recorded_context(graph),
             recorder=player,
+            # Without a recorded user, the graph keeps the principal with which it was wrapped.
             principal=None if bundle.principal == ANONYMOUS else bundle.principal,
             approves=player.approves,
         )
@@ -179,6 +180,7 @@ class Replay:
         if saga is None:
             return ReplayReport(difference=self._unrecorded_call(player) or self._difference_without_steps())
         now = await make_bundle(watched.client, saga.id, player.recorded, self._bundle.graph)
+        # A replay never runs on a worker, so ``now`` says "not served". But its inputs are those of the old bundle.
         self.new_bundle = now.model_copy(update={"served": self._bundle.served})
         difference = self._difference(now, player, watched.injector)
 
@@ -202,7 +204,8 @@ class Replay:
         then = now if self._options.record else self._bundle
         comparison = Comparison(then, now, player, self._options.ending)
         if injector.target is not None and not player.unreachable:
-            # After a fault the run is meant to differ, and to make calls that are not recorded.
+            # The fault was injected. After it the run is meant to differ, and to make calls that are not recorded. Only
+            # an ``unreachable`` tool is still reported below: the bundle can't answer for it in any run.
             return comparison.difference_up_to(injector.target.call.step_no)
 
         difference = self._unrecorded_call(player) or comparison.first_difference()

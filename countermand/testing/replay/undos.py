@@ -34,7 +34,8 @@ def _gaps_in_state(run: WatchedRun, after: State, revoked: Collection[str]) -> l
     gaps: list[str] = []
     unexplained = differing(run.before, after) - run.irreversible_paths()
     for write, residual in run.left_to_a_person():
-        # The saga does not claim that this effect is gone. After a rollback, its ending says so, and is compared.
+        # The saga admits that this effect remains, so its undo has not failed silently. After a rollback, the saga's
+        # ending shows that, and the replay compares endings. It does not compare a revocation, so that is a gap here.
         unexplained -= write.changed
         if write.call.saga_id in revoked:
             gaps.append(f"{write.tool.name} could not be revoked: {residual.message}")
