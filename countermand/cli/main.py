@@ -50,6 +50,7 @@ Example: countermand chat --graph app:agent""",
     group_commands="Other",
     help_epilogue=EXIT_CODES,
     version=lambda: version("countermand"),
+    # Flags get no ``--no-...`` counterpart, and the help omits defaults that are empty or false.
     default_parameter=Parameter(negative=(), show_default=lambda value: str(value) if value else None),
 )
 
@@ -289,6 +290,7 @@ def _run(command: Callable[..., object], bound: BoundArguments) -> object:
 def _output_failed(error: OutputBroken) -> int:
     """Return the exit code for output that can't be written, and report the error unless it is a normal way to stop."""
     if interruption.exit_requested():
+        # SIGTERM or SIGHUP has arrived, so the command was ending anyway, and reports that signal.
         return interruption.exit_code()
     if isinstance(error, TerminalClosed):
         return 128 + signal.SIGHUP

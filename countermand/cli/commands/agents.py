@@ -90,9 +90,10 @@ def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
 def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: Limits) -> list[str]:
     """Warnings about tools that cost money and have neither a limit of the agent nor one of the saga.
 
-    A tool that another one pays for can only run within that one's limit.
+    A tool with ``paid_by`` needs no limit: the tool that pays for it must be called first, within its own limit.
     """
     if limits.bounds_purchases:
+        # A limit of the saga, the session or the day applies to every call with a price.
         return []
     priced = {name for name, tool in declared.items() if tool.price is not None and tool.paid_by is None}
 

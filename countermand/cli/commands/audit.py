@@ -1,4 +1,9 @@
-"""``countermand audit``: verify, show and export the audit log; manage its salts and keys."""
+"""``countermand audit``: verify, show and export the audit log; manage its salts and keys.
+
+A saga's *entries* are listed in a signed *receipt*, and each receipt is a numbered *leaf* of the log's Merkle tree. A
+*head* is the tree's signed root and size. Workers also publish each head to a file outside the database, which reveals
+a log that was cut short. Entries have only digests of arguments and results, made with the saga's secret *salt*.
+"""
 
 import sys
 from collections.abc import Iterable
@@ -64,6 +69,7 @@ def verify(
     if against_temporal is None:
         # Don't start embedded servers just for this, and don't compare Temporal with a log from elsewhere.
         settings = Settings()
+        # Embedded servers are running if their supervisor process is.
         has_temporal = not settings.embedded or supervisor_pid(settings.state_folder) is not None
         against_temporal = has_temporal and log is None
     known = interruption.run(_known_to_temporal()) if against_temporal else ()
@@ -209,7 +215,7 @@ def check(
 
     warnings = checked.warnings
     if heads_are_missing and checked.size:
-        # Without the heads, a log whose end was cut off would pass.
+        # Without the heads, a log whose end was cut off would pass. An empty log has rightly published none yet.
         warnings = (f"{default_heads} is missing, although the log has published heads to it", *warnings)
     findings = (*checked.findings, *reconcile(checked.closed, temporal))
     return checked.model_copy(update={"findings": findings, "warnings": warnings})
@@ -266,11 +272,13 @@ def _ending(entries: Iterable[Entry]) -> Ending | None:
             case StepEntry() if entry.effect is not Effect.READ:
                 writes.add(entry.step_no)
             case OutcomeEntry() if entry.outcome is not Outcome.REFUSED and not entry.repeated:
+                # A call with an unknown outcome counts too. A repeated one was not made: it got an earlier result.
                 in_effect.add(entry.step_no)
             case UndoEntry() if entry.compensation in {Compensation.DONE, Compensation.NOOP}:
                 in_effect.discard(entry.step_no)
             case CloseEntry():
-                # Only a turn can end without effect. Plans and operators' amendments have no agent's decision.
+                # The ending "no effect" exists only for a turn, which we recognize by an agent's decision. Any other
+                # saga, such as a plan, is called committed even if it has changed nothing.
                 no_write_remains = writes.isdisjoint(in_effect)
                 return ending_of(entry.state, no_effect=has_agent and no_write_remains)
             case _:

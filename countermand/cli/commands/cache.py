@@ -53,6 +53,7 @@ async def serve(
     if transport == "stdio" and (host, port) != (LOOPBACK, PORT):
         raise CommandError("--host and --port require --transport http", USAGE)
     settings = Settings()
+    # The tenant of a client that does not sign in as a user: one over stdio, or one with the token in ``token_env``.
     own_tenant = tenant or "default"
     access = _access_control(settings, users, token_env, own_tenant) if transport == "http" else None
 
@@ -66,7 +67,8 @@ async def serve(
         server = create_server(sessions, ContextCache(redis), Feed(redis))
 
         if access is None:
-            # Exit at once: a thread that reads standard input can't be cancelled, and nothing needs closing.
+            # The transport is stdio. A signal exits at once, because the thread that reads standard input can't be
+            # cancelled, and nothing needs closing.
             on_signals(lambda _number, _frame: os._exit(0))
             await server.run_stdio_async(show_banner=False)
             return 0

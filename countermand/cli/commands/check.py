@@ -77,6 +77,7 @@ async def check(
         if loaded is None:
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
+        # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
         run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *turns, context=context)
 
     read_state = imported_function("--state", state)

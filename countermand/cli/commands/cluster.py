@@ -122,6 +122,7 @@ def _trust_first_audit_key(settings: Settings) -> None:
     keyring = settings.state_folder / KEYRING_FILE
     if os.environ.get(KEY_VARIABLE) and not keyring.exists():
         make_private_folder(settings.state_folder)
+        # The key is trusted from position 0, that is, for the whole log.
         trust(keyring, load_signer(settings.state_folder), 0)
 
 
@@ -196,7 +197,8 @@ async def activate(
     workers = _Workers.of(application)
     build_id = workers.choose_build(build_id)
     async with workers.connect() as client:
-        # Each pod runs this when it starts. A pod of the current build must start whatever the check would find.
+        # In Kubernetes, each worker's pod runs this command when it starts. So the check is skipped for the build that
+        # is already current: otherwise one stranded step would keep all its pods from restarting.
         if not force and await deployment.current_build(client, workers.task_queue) != build_id:
             await workers.refuse_if_stranded(client)
         await deployment.activate(client, workers.task_queue, build_id, wait=timedelta(seconds=wait))
@@ -293,7 +295,8 @@ class _Workers:
 def _queues_to_check(settings: Settings) -> list[str]:
     """Return the task queues whose sagas this build must be able to undo. An empty list means all queues.
 
-    An application's sagas run only on its own queues. But if the settings also name a toolset, any worker may serve it.
+    An application's sagas run only on its own queues. But the settings may name a plain toolset, which has no queue of
+    its own, or name nothing. ``own_queues`` then includes the settings' queue, and any saga may need these tools.
     """
     queues = own_queues(settings)
     return [] if settings.task_queue in queues else queues
@@ -319,17 +322,20 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     servers = temporal_alone(settings) if settings.embedded else use_servers(settings)
     async with servers as endpoints:
         client = await connect(endpoints, settings=settings, tools=tools)
+        # On embedded servers, ``temporal_alone`` has already made sure of that.
         if not settings.embedded:
             await check_no_workers(client, endpoints.task_queue)
         with closing(open_audit_log(settings)) as log:
-            # This entry must be first: the log accepts no other while it has a gap that no entry explains.
+            # The restored log lacks what was appended after the backup. It accepts no other entry until this one
+            # explains that gap. ``RESTORES`` takes the place of a saga's id.
             entry = RestoreEntry(seq=1, time=datetime.now(UTC), actor=f"operator:{operator}")
             await asyncio.to_thread(log.append, RESTORES, [entry])
             print_progress("Looking for sagas that Temporal has and the log lacks")
             appended = await append_lost(client, log)
         held = await hold_everything(client)
 
-    # ``saga reconcile`` can't find the effects of these tools, so the operator must look for them.
+    # ``saga reconcile`` finds effects through a tool's ``list_effects``. For the other tools, the operator must look
+    # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.
     changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
     unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
     if json_output:
@@ -444,9 +450,11 @@ async def forget(
     """
     settings = Settings()
     account = _account_to_forget(user, issuer, settings)
+    # An identity provider may name a tenant "Acme Inc.", which is no valid id. Its data is stored under a derived one.
     tenant_id = tenant if is_id(tenant) else tenant_of(tenant)
     async with (
         use_servers(settings, notify=print_progress) as endpoints,
+        # Five seconds for each operation. The default of 20 ms is for agents, which can do without the cache.
         Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
     ):
         client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))

@@ -64,7 +64,8 @@ async def record(
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
     is_graph_of_pack = not (graph or default_graph())
-    # A pack's graph has run on the workers of the settings, whichever application has wrapped it.
+    # A pack is an installed package with tools and a default graph, such as the demo. Its graph has run on the workers
+    # of the settings, whichever application has wrapped it.
     sagas = application_of_settings() if is_graph_of_pack else choose_application(chosen).sagas
 
     bundle = await _bundle_of(sagas, saga_id, chosen)
@@ -97,6 +98,7 @@ async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
         await read_saga(client, saga_id)
         with closing(await asyncio.to_thread(open_checkpoints, sagas.settings)) as store:
             runs = await asyncio.to_thread(read_runs, store, saga_id)
+        # An input without a state only resumes an earlier run, so a replay could not begin with it.
         if not runs.inputs or runs.inputs[0].state is None:
             raise CommandError(
                 f"the start of {saga_id} is not recorded: set COUNTERMAND_RECORD_RUNS=1 where the graph runs. That "
@@ -106,6 +108,7 @@ async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
 
 
 def _show_recorded(bundle: Bundle, file: Path, test: Path | None, *, json_output: bool) -> None:
+    # No recorded result can replace these tools, such as handoffs, so a replay has to run their code.
     real = sorted({*bundle.runs.part_of_graph})
     if json_output:
         print_json(
@@ -176,6 +179,7 @@ async def run(
     except OptionInvalid as error:
         raise CommandError(str(error), USAGE) from error
     if report.state is None and report.difference:
+        # The run has failed before its first step, so there are no steps to report.
         raise CommandError(f"{path}: {report.difference}")
 
     if json_output:

@@ -126,6 +126,7 @@ async def revoke(
 
     if csv is not None:
         check_output_folder(csv, "--csv")
+    # ``--job`` may only show a job, so it needs no terminal. Without one, ``_is_confirmed`` then confirms nothing.
     needs_prompt = not (dry_run or yes or job)
     if needs_prompt and not sys.stdin.isatty():
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
@@ -196,6 +197,7 @@ def _exit_code(found: JobStatus) -> int:
     if found.phase is Phase.STOPPED:
         return OPEN
     totals = found.done if found.confirmation else found.preview
+    # ``sagas`` counts the sagas by their outcome.
     return COMMITTED if totals.sagas.keys() <= FINE else NEEDS_ATTENTION
 
 
@@ -275,6 +277,7 @@ async def show_revocation(client: Client, status: JobStatus, console: Console) -
     is_preview = status.confirmation is None
     fine_sagas = 0
     async for saga in revocation_lines(client, status):
+        # A saga is fine if it can be undone, or has been. The others need a person's attention.
         if not saga.is_fine:
             _show_saga(saga, console)
             continue
@@ -299,6 +302,7 @@ def _show_saga(saga: SagaPreview, console: Console) -> None:
 
     title = f"{saga.id}: {saga.summary}"
     if saga.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}:
+        # If one step can't be undone for these reasons, the job undoes none of the saga's steps.
         title += " (left whole)"
     console.print(one_line(title), soft_wrap=True)
 

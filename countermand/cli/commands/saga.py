@@ -135,6 +135,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
 
     for workflow in stuck:
         stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red")
+    # A janitor without a last sweep always has a problem. The second test is for the type checker.
     if janitor.problem or janitor.last_sweep is None:
         raise CommandError(janitor.problem, code)
 
@@ -170,7 +171,7 @@ async def reconcile(
     settings = Settings()
     async with temporal_client() as client:
         sagas = choose_application(settings.graph).sagas if settings.graph else None
-        # The workers of a graph have its undos only on its own queue.
+        # A repair runs undos, and only the workers on the queue of the graph's application have those of the graph.
         queue = sagas.task_queue if sagas else settings.task_queue
         tools_of_graph = sagas.activities.known.all() if sagas else ()
         reconciliation = await compare(client, own_queues(settings), tools_of_graph)
@@ -285,6 +286,7 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
             search = search.model_copy(update={"after": page[-1].started, "after_id": page[-1].id})
 
     if as_json:
+        # The ``terms`` are the words by which the search finds a saga, and no part of its description.
         print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
         return COMMITTED
     table = Table("saga", "state", "user", "started (UTC)", "what it did")
@@ -377,9 +379,13 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
 
 
 def _choices_for(residual: Residual) -> str:
-    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide."""
+    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide.
+
+    A residual has a ``conflict`` if its undo has stopped because it would overwrite another party's later change.
+    """
     if residual.conflict is not None:
         if residual.status is ResidualStatus.IN_EFFECT:
+            # The conflict is decided already: the other change is kept.
             return ""
         # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
         return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
@@ -413,9 +419,11 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
 def _shown_outcome(step: RecordedStep) -> str:
     """Return a step's outcome, refined by what its probe has found and by whether its result is still pending."""
     probe_found_nothing = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
-    # A step that needed an undo could still land after its probe, so its outcome remains unknown.
+    # The call got no answer, and its probe has found no effect. If the saga has then seen no need for an undo, the call
+    # is as good as refused. If it has, the request could still arrive after the probe, so the outcome remains unknown.
     if probe_found_nothing and step.compensation is Compensation.NONE:
         return Outcome.REFUSED
+    # If it is the undo that the provider has not finished, the call's own outcome is known.
     if step.pending and not step.pending.undo:
         return "pending"
     return step.outcome

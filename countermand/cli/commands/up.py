@@ -1,4 +1,9 @@
-"""``countermand up`` and ``down``: the embedded servers."""
+"""``countermand up`` and ``down``: the embedded servers.
+
+A *supervisor* is the process that runs the servers of a state folder. A command that needs servers and finds none
+starts one in the background, as ``up --while-used``. That supervisor stops soon after the last *lease* has ended: the
+connection that each command keeps open to it. The *world* is the server of simulated providers, such as the demo's.
+"""
 
 import os
 import signal
@@ -32,6 +37,7 @@ async def up(
         int | None, Parameter(help="Also serve Temporal's web UI, which has no authentication; 0 selects a free port.")
     ] = None,
     redis_port: Port = 0,
+    # This option exists only if an installed package has simulated providers.
     world_port: Annotated[Port, Parameter(parse=has_world())] = 0,
     json_output: Json = False,
     while_used: Annotated[bool, Parameter(show=False)] = False,
@@ -63,8 +69,10 @@ async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: b
     # With ``while_used``, another command has started this process only so that there are servers, and there are.
     if not while_used:
         _check_ports(ports, lease.reply)
-        # This raises the error of servers that failed to start. Their connection is closed, so do it before writing.
+        # If the servers have failed to start, this raises their error. It must come before the write, which would fail
+        # on the closed connection.
         _show(lease.reply, as_json=as_json, note=f"Already running, supervised by process {lease.reply.pid}.")
+        # The servers may have been started only for another command. From now on they run until ``down``.
         lease.writer.write(STAY)
         await lease.writer.drain()
     lease.writer.close()
@@ -74,6 +82,7 @@ async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: b
 def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
     """Reject ports that differ from those of the running servers."""
     if reply.endpoints is None:
+        # The servers have failed to start, which ``_show`` reports.
         return
     running = reply.endpoints
     urls = {
@@ -84,6 +93,7 @@ def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
     }
     for name, port in requested:
         served = urlsplit(urls[name]).port
+        # Port 0 accepts any port. For the UI it still means that there must be one, since None means no UI.
         if name == "ui" and port is not None and served is None:
             raise CommandError("--ui-port: the servers already run without the UI: stop them first (countermand down)")
         if port and port != served:

@@ -118,6 +118,8 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
+            # This process always serves a team. It serves the user's own graph, which is the kind that has a task
+            # queue, only on embedded servers. Workers serve all other graphs.
             graph_runs_here = team or (served.task_queue and settings.embedded)
             after_stop = "running turns wait for its next start" if graph_runs_here else "sagas continue"
             stderr().print(f"Open {link}\nCtrl-C stops the page; {after_stop}.", soft_wrap=True)

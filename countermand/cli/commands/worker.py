@@ -35,6 +35,7 @@ async def worker(
     application: ApplicationChoice = None,
     /,
     *,
+    # Another way to pass ``application``, in the form that ``chat`` and ``swarm`` take.
     graph: Annotated[str | None, Parameter(show=False)] = None,
     team: TeamChoice = None,
     no_project: Annotated[bool, Parameter(help="Ignore langgraph.json; serve the tools of the settings.")] = False,
@@ -70,6 +71,7 @@ async def worker(
         name = ""
 
     _check_provider_rates(sagas, shared_tools)
+    # The application has an engine once it has connected. Its workers then run already, without the options below.
     if sagas._engine is not None:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)
 
@@ -121,4 +123,5 @@ async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, *, as_j
     else:
         stdout().print(f"{READY_PREFIX}serving {sagas.task_queue} at {host}", soft_wrap=True)
     engine = sagas._running_engine()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    # The workers run on the engine's own loop. ``failure`` waits there, and raises the error that stops them.
     await asyncio.wrap_future(engine.submit(engine.failure()))

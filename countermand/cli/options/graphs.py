@@ -7,7 +7,11 @@ The first of these that is given decides:
 3. ``langgraph.json`` in the current folder, unless ``COUNTERMAND_TOOLS`` is set;
 4. the graph of a loaded pack, such as the demo's.
 
-Every worker serves a pack's graph. The user's own graph or team is usually served by the command's own process.
+A *pack* is an installed set of tools, which may come with a graph and with models. A *team* is a graph that is built
+from a YAML file. To *serve* a graph is to run it for the turns that Temporal schedules.
+
+Every worker serves a pack's graph. The user's own graph or team is usually served by the command's own process. The
+sagas of the user's own graph run on its application's task queue, and those of a pack or a team on the settings' queue.
 """
 
 from collections.abc import Callable, Sequence
@@ -99,6 +103,8 @@ class Responder:
         if not self.graph.takes_model or is_users_graph:
             return ""
 
+        # The default model is from the demo's pack. If that is not loaded, "unknown model" would puzzle a user who has
+        # never named one.
         is_default = "model" not in self.settings.model_fields_set
         if is_default and self.settings.model not in self.tools.models:
             raise CommandError(
@@ -146,13 +152,16 @@ def choose_responder(
 
     is_graph_of_pack = not (graph or team or default_graph())
     if is_graph_of_pack:
+        # Without a task queue of its own, the graph is left to the workers of the settings.
         described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
         return Responder(sagas.settings, sagas.tools, described)
 
+    # On a cluster, the user has deployed workers for their own graph. No worker is expected to have a team's file.
     workers_have_graph = not team and not sagas.settings.embedded
     if leave_to_workers and workers_have_graph:
         return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
 
+    # A team's sagas and tools need the workers of the settings, which private servers would not have.
     if private and not team:
         from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
 
@@ -236,6 +245,7 @@ def load_team(file: str) -> Loaded:
     from countermand.application.engine import Role  # noqa: PLC0415 - it loads LangGraph
 
     sagas = application_of_settings()
+    # This process only runs the graph, and serves no queue of sagas.
     sagas.role = Role(queues=None)
     try:
         team = Team.load(file)

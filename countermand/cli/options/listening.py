@@ -143,6 +143,7 @@ def url_of(listener: socket.socket, host: str = "") -> str:
 
 def load_access_control(settings: Settings, file: Path | None, tokens: Mapping[str, User]) -> AccessControl:
     """Admit the users of the settings' identity provider, of a file, and of these tokens."""
+    # A caller passes an empty token if none is configured. That must admit nobody.
     users = {token_hash(token): user for token, user in tokens.items() if token}
     if file:
         users.update(load_users(file))

@@ -35,6 +35,8 @@ if TYPE_CHECKING:  # keeps --help fast
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 COMMITTED = 0
+"""Also the exit code of a command that runs no saga, and has succeeded."""
+
 ERROR = 1
 USAGE = 2
 COMPENSATED = 3
@@ -159,6 +161,7 @@ class PlainConsole(Console):
             self._keep_ids_copyable(renderable)
         # Rich's ``Text`` objects don't pass through ``render_str``, so escape them here.
         for segment in super().render(renderable, options):
+            # A control segment is rich's own, and moves the cursor for a live display.
             yield segment if segment.control else Segment(visible(segment.text), segment.style)
 
     def _keep_ids_copyable(self, table: Table) -> None:

@@ -106,6 +106,7 @@ def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> Result
             return runner.run(_cancellable(work))
         except asyncio.CancelledError:
             if not _interruption.count:
+                # No signal has arrived, so this cancellation has another cause.
                 raise
             raise KeyboardInterrupt from None
 

@@ -63,8 +63,10 @@ def prepare_streams() -> None:
     """Open closed standard streams, and let all of them handle text that their encoding can't represent."""
     for number in range(3):
         _open_if_closed(number)
+    # Python sets a stream to None if it was closed when the process started.
     sys.stdin = sys.stdin or os.fdopen(0, closefd=False)
     if isinstance(sys.stdin, TextIOWrapper):
+        # Invalid bytes are kept, so that ``check_text`` can report them with their line.
         sys.stdin.reconfigure(errors="surrogateescape")
     sys.stdout = _output(1, sys.stdout.encoding if sys.stdout else "utf-8")
     sys.stderr = _output(2, sys.stderr.encoding if sys.stderr else "utf-8")
@@ -78,6 +80,7 @@ def silence_libraries() -> None:
     if debugging():
         return
     logging.lastResort = logging.NullHandler()
+    # A user who has set ``-W`` or PYTHONWARNINGS has asked for warnings.
     if not sys.warnoptions:
         warnings.simplefilter("ignore")
     # Failures in destructors and threads: those that matter also fail in the command itself.

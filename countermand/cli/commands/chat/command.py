@@ -68,8 +68,9 @@ def chat(
         stack = AsyncExitStack()
         try:
             talk, simulator = run_in(runner, _connect(stack, responder, session=name, model=chosen))
-            # A turn of the user's graph stalls when its command is killed, and continues once the graph is served.
-            # So look for such a turn first, or it might end unseen. A pack's graph is always served by the workers.
+            # Say an earlier ``chat`` was killed during a turn. If that process served the graph, the turn has stalled,
+            # and ``start`` below continues it. So look for such a turn first, or it might end unseen. A graph without a
+            # task queue is from an installed package, such as the demo. Workers serve it, so its turns never stall.
             unfinished = run_in(runner, talk.first_unfinished_turn()) if responder.graph.task_queue else None
             responder.start()
 
@@ -126,6 +127,7 @@ async def _connect(
 
     began = await read_session(client, session)
     if began is not None:
+        # ``authority`` is the graph's name, policy and other rules. A session's id must not be reused to bypass them.
         if began.graph.authority != graph.authority:
             raise CommandError(
                 f"session {session!r} continues only with the graph {began.graph.name} and its policy: use the "

@@ -112,8 +112,10 @@ def _table(report: SagaReport) -> Table:
     for step in report.steps:
         outcome, colour = _OUTCOMES[step.outcome]
         if step.outcome is None and step.queued:
+            # The call is in the outbox, and is sent only after the commit.
             outcome = "queued"
         elif step.outcome is None and step.no in pending_steps:
+            # The provider has accepted the call, and has not finished it yet.
             outcome = "waiting …"
 
         undo, undo_colour = _UNDOS[step.compensation]
@@ -139,6 +141,7 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     """
     describe(console, request)
     if _is_question(request):
+        # The answer is sent as the decision's reason, which may be no longer than this.
         answer = _read("Answer (text or JSON; nothing stops the turn): ")[:1000]
         return bool(answer), answer
     is_granted = _read("Approve? [y/N] ").lower() in {"y", "yes"}
@@ -175,6 +178,7 @@ def describe(console: Console, request: ApprovalRequest) -> None:
     else:
         _describe_call(console, who, request)
 
+    # Each origin says where an untrusted value in the arguments has come from.
     for origin in request.origins:
         console.print(f"  {one_line(origin)}", style="yellow", markup=False, soft_wrap=True)
     if request.requester:

@@ -164,7 +164,8 @@ class Terminal:
             code = self._handle(text)
             if self._was_interrupted and interruption.exit_requested():
                 return interruption.exit_code()
-            if self._simulator and code not in {NO_EFFECT, ERROR}:
+            may_have_changed_providers = code not in {NO_EFFECT, ERROR}
+            if self._simulator and may_have_changed_providers:
                 with suppress(CountermandError):
                     show_held(run_in(self._runner, self._simulator.read()), self._console)
 
@@ -209,6 +210,7 @@ class Terminal:
                 stdout().print(describe_later_outcome(saga), soft_wrap=True)
                 self._show_residuals(saga)
 
+        # With ``--json`` this list is empty, since only ``_show_residuals`` adds to it.
         for earlier in list(self._rolling_back):
             saga = run_in(self._runner, latest_report(self._talk.client, earlier))
             if saga.state is not SagaState.COMPENSATING:
@@ -239,11 +241,13 @@ class Terminal:
             if not found.to_undo:
                 return NO_EFFECT
             if found.four_eyes:
+                # The policy requires that another person confirms, so the job stays open for that person.
                 self._console.print(f"They can run: countermand saga revoke --job {found.id}", soft_wrap=True)
                 return NO_EFFECT
 
             is_confirmed = not self._dry_run and (self._yes or ask_to_undo(found))
             if not is_confirmed:
+                # Discard the preview, whose job would otherwise keep waiting for a confirmation.
                 run_in(self._runner, stop_revoke(client, found.id))
                 return NO_EFFECT
             found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="taken back with /undo"))
@@ -296,9 +300,11 @@ class Terminal:
             self._show_residuals(result.saga)
 
         if result.open_until:
+            # The graph has ``keep_open``: its saga has not ended with the turn, and waits for the next message.
             self._open_saga = result.saga.id
             return OPEN
         self._open_saga = None
+        # A dry run never has an effect, so its ending would report "no effect" even if its plan is fine.
         return exit_code_of(result.saga.state if self._dry_run else result.ending)
 
     def _run_turn(self, say: Say | TurnTicket) -> TurnResult:
@@ -323,9 +329,11 @@ class Terminal:
         cause = result.saga.cause
         if cause is None:
             return
+        # The answer is written for a customer, so it leaves out the text of exceptions and the advice for developers.
         is_withheld = cause.for_customer(result.saga.id) != cause
         has_shown_refusal = any(verdict.verdict == "refused" for verdict in result.verdicts)
-        # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback.
+        # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback. It then may not
+        # name the cause. But if the policy has refused a call, ``_show_refused`` has already shown that.
         if is_withheld or (undid_nothing(result.saga) and not has_shown_refusal):
             self._console.print(f"cause: {one_line(cause.explanation)}", style="yellow", soft_wrap=True)
 
@@ -368,6 +376,7 @@ class Terminal:
 
     async def _stop(self, saying: asyncio.Task[TurnTicket]) -> TurnTicket | None:
         """Cancel the turn that ``saying`` starts, and return its ticket; None if no worker has received the message."""
+        # Only a worker can accept the message and return a ticket. Without one, waiting longer would ignore Ctrl-C.
         await asyncio.wait({saying}, timeout=HINT_AFTER)
         if not saying.done():
             saying.cancel()
@@ -464,6 +473,7 @@ def _input_lines() -> Iterator[str]:
         except EOFError:
             return
         except KeyboardInterrupt:
+            # Ctrl-C in a pipe ends the command, and so do SIGTERM and SIGHUP anywhere.
             if not prompt or interruption.exit_requested():
                 raise
             continue

@@ -1,4 +1,8 @@
-"""``countermand swarm``: run a batch file, one saga per line."""
+"""``countermand swarm``: run a batch file, one saga per line.
+
+A *swarm* is the workflow that runs a batch. A line's *place* is its index in the batch, and each run of a line is an
+*attempt*. A corrected file can be run under the same batch id. A line that this file leaves out is then *withdrawn*.
+"""
 
 import asyncio
 import re
@@ -104,6 +108,7 @@ async def run(
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
+    # Serving a graph also continues its stalled batches, with real effects. So a dry run gets private servers.
     responder = choose_responder(graph, team, private=dry_run)
     settings = responder.settings
     chosen = responder.choose_model(model)
@@ -148,6 +153,7 @@ async def run(
             with stderr().status(f"storing {len(read.lines):,} lines"):
                 await swarms.start(client, name, read.lines, state, task_queue=queue)
         except swarms.AlreadyPlaced as error:
+            # A corrected file has changed lines that may already have had their effects.
             _report_invalid(file, error.refused, as_json=json_output)
             raise _nothing_done(file, error.refused) from error
         except swarms.SwarmConflict as error:
@@ -178,6 +184,7 @@ async def resume(
 
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
+    # The user's own graph or team has to be served by this process. Workers serve the graph of an installed package.
     responder = None
     if graph or team or default_graph():
         responder = choose_responder(graph, team)
@@ -278,6 +285,7 @@ async def report(
 async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
     """Show a swarm until it ends or pauses, then its main causes of failure. Returns the worst line's exit code."""
     start = await read_start_state(client, batch)
+    # A graph with a task queue is the user's own, and this process may be the only one that serves it.
     if start and start.graph.task_queue:
         after_exit = (
             f"batch {batch} continues only while its graph {start.graph.name} is served: run this command again"

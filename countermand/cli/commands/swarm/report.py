@@ -318,7 +318,10 @@ class SwarmProgress:
             self._console.print(status_line(now), soft_wrap=True)
 
     def _has_news(self, now: SwarmStatus) -> bool:
-        """Whether the swarm has just paused or begun to wait, or has progressed and the last line is old enough."""
+        """Whether the swarm has just paused or begun to wait, or has progressed and the last line is old enough.
+
+        ``paused`` is the reason for a pause, and ``pending`` has the running lines that wait for a provider.
+        """
         earlier_pause = self._last.paused if self._last else ""
         if now.paused and now.paused != earlier_pause:
             return True
@@ -404,6 +407,7 @@ def status_line(now: SwarmStatus) -> str:
         parts.append(f"see the agent's answers with 'countermand swarm report {now.batch.id}'")
     if now.cancelled or now.paused:
         why = "cancelled" if now.cancelled else f"paused: {now.paused}"
+        # A swarm is ``stopped`` if it has paused itself after too many failures.
         retry = " --retry-failed" if now.stopped else ""
         parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}{retry}'")
     return ", ".join(parts)
