@@ -303,7 +303,8 @@ class CallMemo:
             for entry in self.entries:
                 entry.release(lambda made_at: is_replaced(made_at, by=position))
                 # An error handler takes the place of its failed node, and may claim that node's effects. The node's
-                # refusals remain refusals, since the handler need not try them again.
+                # refusals remain refusals, since the handler need not try them again. The calls keep their holders,
+                # which ``release`` would drop: until the handler returns, a resumed run may go back to the node.
                 may_have_effect = entry.done or entry.running
                 if may_have_effect and is_handled(entry.position, by=position):
                     entry.await_repeat()

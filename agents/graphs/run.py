@@ -64,7 +64,8 @@ class Run:
         self._has_paused = False
 
         served = transaction.served if owns else None
-        # A dry run must neither continue nor end the sagas of its thread.
+        # A dry run must neither continue nor end the sagas of its thread. A served one has a thread of its own, from
+        # which the next run continues if this one loses its worker.
         is_dry_run = transaction.options.dry_run and not served
         self._thread = None if is_dry_run else Thread.of(start.graph, start.config)
         # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.

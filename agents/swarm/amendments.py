@@ -124,7 +124,7 @@ def amend(before: Sequence[Line], file: Sequence[Line]) -> Amendment:
             corrected.append(place)
         if before[place].text != line.text:
             reworded.append(place)
-        lines[place] = line.model_copy(update={"id": before[place].id})
+        lines[place] = line
     return Amendment(tuple(lines), frozenset(present), tuple(corrected), tuple(reworded), len(before))
 
 

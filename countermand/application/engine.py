@@ -242,7 +242,7 @@ class ApplicationEngine(Engine):
         return self._client.done() and self._client.exception() is None
 
     async def _finish_others(self, client: Client) -> None:
-        """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
+        """Wait for the application's rollbacks. Short scripts would cut off those of a dead process each time."""
         running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
         kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
         query = f"{running} AND {kinds} AND SagaState = 'compensating'"

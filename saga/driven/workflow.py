@@ -129,7 +129,8 @@ class ApplicationSaga:
             raise SagaFailed(Cause(kind=end.kind, message=end.reason or "the client rolled it back", advice=end.advice))
         self._saga.note_answer(end.answer)
         if end.reason:
-            # A commit has a reason only if the run has reached its end with a flaw.
+            # The run has returned with a gap in its work, such as an agent that stopped early, and its ``rollback``
+            # option keeps the effects. Nothing is undone, but the saga ends as ``kept``, and not as ``committed``.
             self._saga.note_flaw(Cause(kind=end.kind, message=end.reason, advice=end.advice))
 
     def _keeps_calls(self) -> bool:

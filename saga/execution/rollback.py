@@ -132,6 +132,7 @@ def _awaits_probe(step: Step, ledger: Ledger) -> bool:
     if step.outcome is not Outcome.UNKNOWN or was_pending:
         return False
     is_watched = step.watched_since is not None
+    # A probe that could not reach its provider is retried in the background, for the duration ``heal_for``.
     is_probe_retried = step.probe_unavailable and bool(ledger.options.heal_for)
     return is_watched or is_probe_retried
 

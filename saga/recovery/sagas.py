@@ -177,7 +177,10 @@ def _summary(saga_id: str, runs: list[WorkflowExecution]) -> SagaSummary:
 
 
 async def final_states(client: Client) -> list[tuple[str, SagaState]]:
-    """The id and final state of every closed saga that Temporal lists, including closed recoveries and revocations."""
+    """List the state in which each completed workflow has left its saga, for ``audit verify`` to compare with the log.
+
+    A saga that was recovered or revoked has several workflows, and so appears several times. The log has each state.
+    """
     ends = ", ".join(quoted(state) for state in SagaState if state is not SagaState.OPEN)
     states: list[tuple[str, SagaState]] = []
     async for execution in client.list_workflows(f"SagaState IN ({ends}) AND ExecutionStatus = 'Completed'"):
