@@ -233,9 +233,12 @@ def priced_payment(shop: Shop, price: object) -> BaseTool:
         shop.paid.append(f"{what} {cents}")
         return what
 
+    def refund(result: str) -> None:
+        shop.paid.append(f"refund {result}")
+
     pay.__name__ = shop.old
     namesakes._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
-    tool: Any = compensable(undo=lambda result: shop.paid.append(f"refund {result}"))(pay)
+    tool: Any = compensable(undo=refund)(pay)
     return tool
 
 
