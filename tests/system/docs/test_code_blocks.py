@@ -8,12 +8,12 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterable
-from itertools import takewhile
 from pathlib import Path
 
 import pytest
 from temporalio.client import Client
 
+from countermand.cli.terminal.console import ERROR, USAGE
 from tests.support.own_graphs import settings_for
 from tests.unit.docs.blocks import ROOT, Block, blocks_of, pages
 
@@ -50,6 +50,8 @@ def follow(blocks: Iterable[Block]) -> int:
             Path(block.file_name).write_text(block.text, "utf-8")
         for command, shown in re.findall(r"^\$ (.*)\n([^$]*)", block.text, re.MULTILINE):
             ran = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, check=False)
+            # A command that shows no output has nothing else by which its failure would be noticed.
+            assert shown or ran.returncode not in {ERROR, USAGE}, ran
             for part in shown.strip().split("…"):
                 assert part in " ".join(ran.stdout.split()), ran
             outputs += bool(shown)
@@ -57,13 +59,6 @@ def follow(blocks: Iterable[Block]) -> int:
 
 
 @pytest.mark.full_only(like="test_a_script_runs")
-def test_the_tutorial_works_up_to_its_first_check() -> None:
-    blocks = blocks_of(ROOT / "docs/tutorial.md")
-
-    assert follow(takewhile(lambda block: "$ countermand check" not in block.text, blocks)) == 3
-
-
-@pytest.mark.full_only(like="test_the_tutorial_works_up_to_its_first_check")
 def test_the_tutorial_works_to_its_end() -> None:
     assert follow(blocks_of(ROOT / "docs/tutorial.md")) == 7
 
@@ -83,7 +78,7 @@ def test_check_runs_no_tool_unless_somebody_has_agreed() -> None:
     assert (ran.returncode, "will really run" in ran.stderr, Path("agency.db").exists()) == (2, True, False)
 
 
-@pytest.mark.full_only(like="test_the_tutorial_works_up_to_its_first_check")
+@pytest.mark.full_only(like="test_a_script_runs")
 def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
     files = {"model.py": 'model = "openai:smollm2"'}
