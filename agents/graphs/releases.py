@@ -6,8 +6,9 @@ undo the flight; or ``book_hotel``, which the model has just asked for. Or it re
 that a node which runs again would not find its earlier call, and would book again. In each case the run is not resumed.
 Its saga stays open for a release that has the node and the tools.
 
-A run can't wait for such a release if the earlier call is that of a saga which has ended, as when an answer is
-regenerated. The calls that may repeat it then need an approval.
+Only an open saga can be held. Say a user regenerates an answer whose saga booked a flight and committed, and a release
+has changed ``book_flight`` since. The model's new call no longer matches the earlier one, and would book again. So that
+call needs an approval.
 """
 
 from langchain_core.runnables import RunnableConfig
