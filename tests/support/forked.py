@@ -3,6 +3,7 @@
 import asyncio
 import multiprocessing
 import os
+import runpy
 import signal
 import sys
 import tempfile
@@ -19,6 +20,8 @@ _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(
     [
         __name__,
+        "langchain.agents",
+        "countermand.application.client",
         *(
             f"countermand.cli.{name}"
             for name in ("main", "commands.chat.command", "commands.swarm.command", "commands.worker")
@@ -28,13 +31,17 @@ _FORKS.set_forkserver_preload(
 
 
 class Launch(NamedTuple):
-    """A command with its standard input, working folder, variables and process group."""
+    """A command with its standard input, working folder, variables and process group.
+
+    The arguments are those of ``countermand``, or of ``script`` if that names a Python file.
+    """
 
     arguments: Sequence[str]
     piped: bytes
     folder: Path
     environment: Mapping[str, str]
     group: int
+    script: str | None = None
 
 
 class Forked:
@@ -77,7 +84,7 @@ class Forked:
 
 
 async def fork_command(launch: Launch) -> Forked:
-    """Start ``countermand`` in a new process."""
+    """Start ``countermand`` or a script in a new process."""
     (out, child_out), (err, child_err) = _FORKS.Pipe(duplex=False), _FORKS.Pipe(duplex=False)
     with child_out, child_err:
         process = _FORKS.Process(target=_run, args=(launch, (child_out, child_err)), daemon=True)
@@ -93,8 +100,8 @@ async def _reader(descriptor: int) -> asyncio.StreamReader:
 
 
 def _run(launch: Launch, outputs: Sequence[Connection]) -> None:
-    """Become what ``python -m countermand`` would be."""
-    arguments, piped, folder, environment, group = launch
+    """Become what ``python -m countermand`` or ``python script.py`` would be."""
+    arguments, piped, folder, environment, group, script = launch
     os.setpgid(0, group)
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
@@ -110,5 +117,9 @@ def _run(launch: Launch, outputs: Sequence[Connection]) -> None:
     os.environ.update(environment)
     tempfile.tempdir = None
     sys.path[:0] = [str(folder), *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
-    sys.argv = ["countermand", *arguments]
-    main()
+    sys.argv = [script or "countermand", *arguments]
+    if script is None:
+        main()
+    else:
+        sys.path[0] = str((folder / script).parent)
+        runpy.run_path(script, run_name="__main__")

@@ -1,0 +1,81 @@
+"""Follows every page that has commands: the README, the tutorial, the guides and the examples.
+
+To be quick, the commands are forked, and each page has a namespace of a shared server. With ``--full``, everything is
+as for a reader: new interpreters, and the embedded servers. A page that runs ``countermand up`` always gets those.
+"""
+
+import asyncio
+import base64
+import secrets
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+
+import pytest
+
+from countermand.saga.audit.keys import create_development_key
+from countermand.testing.servers import new_namespace
+from tests.support.reader import Reader, reader_of
+from tests.support.servers.redis_servers import RedisServer, valkey_program
+from tests.unit.docs.blocks import ROOT, Command, blocks_of, name_of, pages
+
+TUTORIAL = ROOT / "docs/tutorial.md"
+
+
+def commands_of(page: Path) -> list[str]:
+    return [command.line for block in blocks_of(page) for command in block.commands]
+
+
+@pytest.fixture
+def servers(page: Path, tmp_path: Path, full: bool) -> Iterator[dict[str, str]]:
+    if full or any(line.startswith("countermand up") for line in commands_of(page)):
+        yield {}
+        return
+    create_development_key(tmp_path / "state")
+    host, namespace = new_namespace()
+    with RedisServer(valkey_program(), tmp_path) as redis:
+        yield {
+            "COUNTERMAND_TEMPORAL_HOST": host,
+            "COUNTERMAND_NAMESPACE": namespace,
+            "COUNTERMAND_REDIS_URL": f"redis://127.0.0.1:{redis.port}",
+            "COUNTERMAND_PAYLOAD_KEY": base64.b64encode(secrets.token_bytes(32)).decode(),
+        }
+
+
+@pytest.fixture
+async def reader(page: Path, tmp_path: Path, servers: dict[str, str], full: bool) -> AsyncGenerator[Reader]:
+    async with reader_of(page, tmp_path, servers, cold=full) as reader:
+        yield reader
+
+
+@pytest.mark.parametrize("page", [page for page in pages() if commands_of(page)], ids=name_of)
+async def test_the_commands_print_what_the_page_shows(page: Path, reader: Reader) -> None:
+    await reader.follow(page)
+
+
+def save_the_files(reader: Reader, page: Path) -> None:
+    for block in blocks_of(page):
+        if block.file_name:
+            reader.save(block.file_name, block.text)
+
+
+@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
+async def test_check_runs_no_tool_unless_somebody_has_agreed(page: Path, reader: Reader) -> None:
+    save_the_files(reader, page)
+
+    await reader.type(Command("countermand check app:agent -m flight", shown="…will really run…"))
+
+    assert not await asyncio.to_thread((reader.folder / "agency.db").exists)
+
+
+@pytest.mark.full_only(like="test_the_commands_print_what_the_page_shows")
+@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
+async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:
+    """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
+    bundle = Path(__file__).with_name("smollm2.json")
+    save_the_files(reader, page)
+    reader.save("model.py", 'model = "openai:smollm2"')
+    reader.save("test_it.py", f"def test_it(replay): replay('app:agent', {str(bundle)!r})")
+
+    await reader.type(Command("env -u OPENAI_API_KEY python -m pytest -q", shown="…1 passed in…"))
+
+    assert not await asyncio.to_thread((reader.folder / "agency.db").exists)
