@@ -290,7 +290,6 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
         print_json([line.model_dump(mode="json", exclude={"terms"}) for line in lines])
         return COMMITTED
     table = Table("saga", "state", "user", "started (UTC)", "what it did")
-    table.columns[1].no_wrap = True
     for line in lines:
         table.add_row(line.id, line.state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
     stdout().print(table if lines else "No sagas found.")

@@ -14,6 +14,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
+from rich.cells import cell_len
 from rich.console import Console
 from rich.segment import Segment
 from typing_extensions import override
@@ -26,7 +27,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from pydantic import JsonValue
     from rich.console import ConsoleOptions, HighlighterType, JustifyMethod, OverflowMethod, RenderableType
     from rich.style import Style
-    from rich.table import Table
+    from rich.table import Column, Table
     from rich.text import Text
 
     from countermand.agents.turn.ending import Ending
@@ -82,6 +83,8 @@ _CONTROL_CHARACTERS = re.compile(
     r"\u2028\u2029"  # line and paragraph separators
     r"\ud800-\udfff]"  # lone surrogates can't be encoded
 )
+
+_TIME_OR_WORD = re.compile(r"\d{4}-\d\d-\d\d \d\d:\S+(?: UTC)?|\S+")
 
 MAX_LINE = 800
 """The maximum length of a one-line message in characters."""
@@ -155,25 +158,75 @@ class PlainConsole(Console):
 
     @override
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        from rich.table import Table  # noqa: PLC0415 - keeps --help fast
-
-        if isinstance(renderable, Table):
-            self._keep_ids_copyable(renderable)
         # Rich's ``Text`` objects don't pass through ``render_str``, so escape them here.
         for segment in super().render(renderable, options):
             # A control segment is rich's own, and moves the cursor for a live display.
             yield segment if segment.control else Segment(visible(segment.text), segment.style)
 
-    def _keep_ids_copyable(self, table: Table) -> None:
-        for column in table.columns:
-            # By default, rich truncates long words, and a truncated id can't be copied.
-            column.overflow = "fold"
+    @override
+    def print(self, *objects: Any, **options: Any) -> None:
+        from rich.table import Table  # noqa: PLC0415 - keeps --help fast
 
-        if table.columns:
-            # The first column often has ids. Keep each on one line, unless that would take over half of the width.
-            first = table.columns[0]
-            widest = max((len(str(cell)) for cell in first.cells), default=0)
-            first.no_wrap = widest <= self.width // 2
+        match objects:
+            case [Table() as table]:
+                self._print_table(table)
+            case _:
+                super().print(*objects, **options)
+
+    def _print_table(self, table: Table) -> None:
+        """Print a table without splitting a word, an id or a time: a split one can't be copied or searched for."""
+        # Each column has a space on both sides and a line on its left, and the last one has a line on its right.
+        frame = 3 * len(table.columns) + 1
+        if self.is_terminal:
+            widths = _widths_within(self.width - frame, table.columns)
+        else:
+            widths = [_full_width(column) for column in table.columns]
+        if widths is None:
+            self._print_rows_as_lists(table)
+            return
+
+        for column, width in zip(table.columns, widths, strict=True):
+            column.width = width
+            # Rich's default would truncate a cell that is wider than measured, as one with a tab is.
+            column.overflow = "fold"
+        table.width = sum(widths) + frame
+        super().print(table, crop=False)
+
+    def _print_rows_as_lists(self, table: Table) -> None:
+        """Print a line for each cell, for a terminal that is too narrow for the table."""
+        for row in zip(*(column.cells for column in table.columns), strict=True):
+            for column, cell in zip(table.columns, row, strict=True):
+                # A line break in a cell could pose as another cell.
+                text = " ".join(str(cell).split())
+                if text:
+                    super().print(f"{column.header}: {text}", soft_wrap=True)
+            super().print()
+
+
+def _widths_within(room: int, columns: list[Column]) -> list[int] | None:
+    """Share the room among columns, which may wrap only between words. Return None if it is too small for that."""
+    widths = [_longest_word(column) for column in columns]
+    if sum(widths) > room:
+        return None
+
+    full_widths = [_full_width(column) for column in columns]
+    # The narrow columns come first, so that only long texts are wrapped.
+    for index in sorted(range(len(columns)), key=full_widths.__getitem__):
+        spare = room - sum(widths)
+        widths[index] = min(full_widths[index], widths[index] + spare)
+    return widths
+
+
+def _text_of(column: Column) -> str:
+    return visible("\n".join(str(cell) for cell in (column.header, *column.cells)))
+
+
+def _full_width(column: Column) -> int:
+    return max(map(cell_len, _text_of(column).splitlines()), default=0)
+
+
+def _longest_word(column: Column) -> int:
+    return max(map(cell_len, _TIME_OR_WORD.findall(_text_of(column))), default=0)
 
 
 def stdout() -> Console:

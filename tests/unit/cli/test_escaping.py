@@ -171,26 +171,39 @@ def test_logs_are_escaped(monkeypatch: pytest.MonkeyPatch, screen: type[io.Strin
         assert raw not in printed
 
 
-def test_a_table_keeps_ids_in_one_piece(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setenv("COLUMNS", "80")
-    table = Table("saga", "text", "text")
-    table.add_row("chat-1a2b3c4d/t1", "x" * 100, "y" * 100)
-
-    stdout().print(table)
-
-    assert "chat-1a2b3c4d/t1" in capsys.readouterr().out
+SAGA_ROW = ("travel-0123456789abcdef", "compensated", "2026-12-30 11:46:08", "a flight to Oslo and a hotel in Bergen")
 
 
-def test_a_table_wraps_long_values_instead_of_truncating_them(
+def table_of_a_saga() -> Table:
+    table = Table("saga", "state", "started (UTC)", "what it did")
+    table.add_row(*SAGA_ROW)
+    return table
+
+
+@pytest.mark.parametrize("columns", [60, 80, 100])
+def test_a_table_fits_a_terminal_without_splitting_an_id_a_state_or_a_time(
+    monkeypatch: pytest.MonkeyPatch, columns: int
+) -> None:
+    screen = Screen()
+    monkeypatch.setattr(sys, "stdout", screen)
+    console = stdout()
+    console.size = ConsoleDimensions(columns, 25)
+
+    console.print(table_of_a_saga())
+
+    shown = Text.from_ansi(screen.getvalue()).plain
+    assert [whole for whole in (*SAGA_ROW[:3], "Bergen") if whole not in shown] == []
+    assert max(len(line) for line in shown.splitlines()) <= columns
+
+
+def test_a_table_in_a_pipe_has_each_row_on_one_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "40")
-    table = Table("id", "text")
-    table.add_row("7" * 60, "short")
 
-    stdout().print(table)
+    stdout().print(table_of_a_saga())
 
-    assert capsys.readouterr().out.count("7") == 60
+    assert " │ ".join(SAGA_ROW) in capsys.readouterr().out
 
 
 def test_an_answer_is_formatted_on_a_terminal_and_hides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
