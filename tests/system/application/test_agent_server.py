@@ -24,20 +24,39 @@ from langgraph_sdk.schema import MultitaskStrategy
 
 from countermand.testing import until
 from tests.support.environments import ROOT, Environment, uv
+from tests.support.reader import matches
 from tests.support.servers.redis_servers import HOST, free_port
+from tests.unit.docs.blocks import Block, blocks_of
 
 APP = "tests.system.application.agent_server_app"
 APPROVE = {"decisions": [{"type": "approve"}]}
 GRAPHS = {"create_agent": f"{APP}:make_agent", "hand_built": f"{APP}:hand_built"}
+GUIDE = ROOT / "docs/guides/agent-server.md"
 
 
 @pytest.fixture(scope="module")
-async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[LangGraphClient]:
-    folder, port = tmp_path_factory.mktemp("agent_server"), free_port()
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The server's working folder, with the files of the guide."""
+    folder = tmp_path_factory.mktemp("agent_server")
+    for block in blocks_of(GUIDE):
+        if block.file_name:
+            (folder / block.file_name).write_text(block.text)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def port() -> int:
+    return free_port()
+
+
+@pytest.fixture(scope="module")
+async def server(folder: Path, port: int) -> AsyncGenerator[LangGraphClient]:
     environment, log = Environment(folder / "env"), folder / "server.log"
     uv("venv", "--python", sys.executable, environment.folder)
     environment.install("langgraph-cli[inmem]>=0.4", "--editable", f"{ROOT}[embedded]")
-    (folder / "langgraph.json").write_text(json.dumps({"dependencies": ["."], "graphs": GRAPHS}))
+    config = json.loads((folder / "langgraph.json").read_text())
+    config["graphs"] |= GRAPHS
+    (folder / "langgraph.json").write_text(json.dumps(config))
     with log.open("w") as output:
         process = await asyncio.create_subprocess_exec(
             *(environment.folder / "bin" / "langgraph", "dev", "--no-browser", "--no-reload", "--port", str(port)),
@@ -53,7 +72,7 @@ async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Lan
             async def serves_all() -> bool:
                 assert process.returncode is None, log.read_text()
                 try:
-                    return await client.assistants.count() == len(GRAPHS)
+                    return await client.assistants.count() == len(config["graphs"])
                 except httpx.TransportError:
                     return False
 
@@ -129,6 +148,18 @@ async def test_a_run_commits(trip: Trip) -> None:
 
     assert state["messages"][-1]["content"] == "Done."
     assert trip.booked_and_cancelled == (["flight", "hotel"], [])
+
+
+@pytest.mark.usefixtures("server")
+async def test_the_client_of_the_guide_prints_what_the_page_shows(folder: Path, port: int) -> None:
+    (session,) = (block for block in blocks_of(GUIDE) if block.kind.startswith("console"))
+    (command,) = Block("console", session.text).commands
+    _, *arguments = command.line.replace(":2024", f":{port}").split()
+
+    client = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=folder, stdout=subprocess.PIPE)
+    printed, _ = await client.communicate()
+
+    assert matches(command.shown, printed.decode()), printed.decode()
 
 
 async def test_the_client_reads_why_a_run_was_rolled_back(trip: Trip) -> None:

@@ -6,6 +6,7 @@ A block's language says what a reader, and therefore a test, does with it:
   comments has the name in its fence, as in ``json title="langgraph.json"``.
 - ``console``: type each line that begins with ``$``, and compare the output with the lines below it. There, ``…``
   stands for any text.
+- ``console`` with a title: the same, but it needs the server in its title, whose own tests type these commands.
 - ``sh``: commands that need an installer, Docker or an account. Tests only parse those of ``countermand``.
 - ``python title="fragment"``: an excerpt, which only the reference and the concepts may have.
 """
