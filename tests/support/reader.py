@@ -160,7 +160,7 @@ async def _stop(process: Process, reading: asyncio.Task[None]) -> None:
 
 @asynccontextmanager
 async def reader_of(page: Path, scratch: Path, servers: dict[str, str], *, cold: bool) -> AsyncGenerator[Reader]:
-    """A reader in a copy of an example's folder, or for any other page in a folder that has only ``examples``.
+    """A reader in a copy of an example's folder, or for any other page in a folder that has at most ``examples``.
 
     Args:
         page: The page that the reader is going to follow.
@@ -173,7 +173,9 @@ async def reader_of(page: Path, scratch: Path, servers: dict[str, str], *, cold:
         shutil.copytree(page.parent, folder)
     else:
         folder.mkdir()
-        (folder / "examples").symlink_to(ROOT / "examples")
+        # Only where the page needs them, because a reader's plain ``pytest`` would collect their tests.
+        if any("examples/" in block.text for block in blocks_of(page)):
+            (folder / "examples").symlink_to(ROOT / "examples")
 
     terminal = {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",

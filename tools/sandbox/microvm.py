@@ -131,7 +131,7 @@ def find_program(program: str) -> Path:
     if path is None:
         raise SandboxFailed(
             f"the sandbox needs {program}: apt-get install qemu-system-x86 busybox-static, or for development set "
-            "COUNTERMAND_SANDBOX=shared-kernel (docs/guides/agents.md)"
+            "COUNTERMAND_SANDBOX=shared-kernel (docs/guides/scripts.md)"
         )
     return Path(path)
 
@@ -143,7 +143,7 @@ def _find_kernel() -> Path:
     if not kernels or not os.access(kernels[-1], os.R_OK):
         raise SandboxFailed(
             f"the sandbox can't read a Linux kernel at {configured or '/boot'}: unpack Debian's cloud kernel, "
-            "and set COUNTERMAND_SANDBOX_KERNEL to its vmlinuz file (docs/guides/agents.md)"
+            "and set COUNTERMAND_SANDBOX_KERNEL to its vmlinuz file (docs/guides/scripts.md)"
         )
     return kernels[-1]
 

@@ -194,4 +194,4 @@ def test_the_sandbox_asks_first(sagas: Countermand) -> None:
     assert "__interrupt__" in graph.invoke(GO, THREAD)
     graph.invoke(APPROVE, THREAD)
     # A machine without the programs of a sandbox says what it lacks.
-    assert outcomes == ["hi\n"] or "docs/guides/agents.md" in outcomes[0]
+    assert outcomes == ["hi\n"] or "docs/guides/scripts.md" in outcomes[0]
