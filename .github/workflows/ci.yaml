@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call: # a release runs all of this on its tag
 
 permissions:
   contents: read
@@ -26,6 +27,10 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Debian has neither Gitea nor actionlint, so the system tier installs them from conda-forge.
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
       - run: .ci/run
 
   newest-python:

@@ -52,6 +52,7 @@ REDIS = Program((f"{CONDA_FORGE}/bin/redis-server", "redis-server"), "redis-serv
 """With TLS. conda-forge's is the oldest supported version."""
 
 GITEA = Program((f"{CONDA_FORGE}/bin/gitea", "gitea"), "gitea", "gitea", is_in_debian=False)
+ACTIONLINT = Program((f"{CONDA_FORGE}/bin/actionlint", "actionlint"), "actionlint", "actionlint", is_in_debian=False)
 
 CHROMIUM = Program(
     (
@@ -71,7 +72,7 @@ KERNEL = Program((f"{FOLDER}/vmlinuz-*", "/boot/vmlinuz-*-cloud-amd64"), "linux-
 
 def install() -> None:
     """Install what is missing and can be installed; name the rest."""
-    programs = [INITDB, REDIS, GITEA, CHROMIUM]
+    programs = [INITDB, REDIS, GITEA, ACTIONLINT, CHROMIUM]
     if sys.platform == "linux":
         programs += [BUBBLEWRAP, *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else [])]
     missing = [program for program in programs if not program.find()]
