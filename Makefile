@@ -152,10 +152,12 @@ $(DOCS): requirements/docs.txt $(RUN)
 	@touch $@
 
 # From a copy of the pages in the same places, so that all links between them work.
+# The site serves that copy too, because llms.txt links to the Markdown files.
 docs: $(DOCS) ## build the documentation site in build/site
-	@rm -rf build/docs && mkdir -p build/docs && cp -RL README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md docs examples build/docs
+	@rm -rf build/docs && mkdir -p build/docs && cp -RL README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md llms.txt docs examples build/docs
 	@$(BIN)/python docs/reference/generate.py build/docs/docs/reference
 	@$(BIN)/zensical build --clean --strict
+	@cp -R build/docs/. build/site
 
 fmt: $(DEV) ## format, and fix what ruff can fix
 	$(BIN)/ruff format .

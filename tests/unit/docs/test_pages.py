@@ -12,6 +12,7 @@ import countermand
 from countermand.cli.main import app
 from tests.support.reader import matches
 from tests.unit.docs.blocks import FRAGMENT, ROOT, blocks_of, name_of, pages, prose_of
+from tests.unit.docs.llms_txt import LLMS_TXT, llms_txt
 
 each_page = pytest.mark.parametrize("page", pages(), ids=name_of)
 
@@ -84,7 +85,7 @@ def leads_somewhere(link: str, page: Path) -> bool:
 def test_every_link_leads_to_a_file_and_a_heading() -> None:
     broken = [
         f"{name_of(page)}: {link}"
-        for page in {*pages(), *ROOT.glob("*.md")}
+        for page in {*pages(), *ROOT.glob("*.md"), LLMS_TXT}
         for link in re.findall(r"\]\((?!\w+:)([^)\s]+)\)", prose_of(page))
         if not leads_somewhere(link, page)
     ]
@@ -96,6 +97,10 @@ def test_every_page_is_in_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text("utf-8")
 
     assert [page for page in pages() if f" {name_of(page)}\n" not in navigation] == []
+
+
+def test_llms_txt_lists_the_pages_of_the_contents() -> None:
+    assert LLMS_TXT.read_text("utf-8") == llms_txt(), "run: python -m tests.unit.docs.llms_txt"
 
 
 @pytest.mark.parametrize(
