@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs histories bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -130,8 +130,8 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
 	$(BIN)/python -m tests.protocol --full --write docs/concepts/protocol.md
 
-histories: $(DEV) ## record the missing golden histories of tests/integration/testing/histories
-	$(BIN)/python -m tests.integration.testing.histories.record_golden
+freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.5, or RELEASE=next
+	$(BIN)/python -m tests.integration.compatibility.record $(or $(RELEASE),$(error name it, as in: make freeze RELEASE=next))
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (needs an idle machine)
 	$(BIN)/python benchmarks/report.py

@@ -66,7 +66,7 @@ PUBLIC = {
         OfflineModel simulator_url
     """,
 }
-"""Removing a name breaks users' code: mention it in the changelog."""
+"""Removing a name breaks users' code: deprecate it first, as docs/compatibility.md describes."""
 
 DOCUMENTATION = [
     ROOT / "README.md",

@@ -41,6 +41,7 @@ from countermand.testing.histories.files import load_histories
 from countermand.testing.replay.bundle import load_bundle
 from countermand.tools import ExternalResult
 from countermand.tools.langchain.results import AnyResults
+from tests.integration.compatibility.frozen import HISTORIES
 from tests.support.own_graphs import GO, THREAD
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
@@ -103,7 +104,7 @@ class Stores:
     folder: Path
 
     async def exported_history(self, value: JsonObject) -> object:
-        recorded = load_histories(Path(__file__).parents[1] / "testing/histories/golden/own-graph.json")
+        recorded = load_histories(HISTORIES / "own-graph.json")
         history = recorded.runs[0].as_history()
         for event in history.events:
             for payload in event.activity_task_completed_event_attributes.result.payloads:

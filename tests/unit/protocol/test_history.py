@@ -10,14 +10,15 @@ from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.testing.histories.files import load_histories
-from tests.integration.testing.histories.record_golden import ENDINGS, FOLDER
+from tests.integration.compatibility.endings import ENDINGS
+from tests.integration.compatibility.frozen import HISTORIES
 from tests.protocol.check_history import check_files
 from tests.protocol.history import Checked, check_history
 from tests.protocol.state import Run, Step
 from tests.protocol.trace import Trace
 from tests.support.toolset import SHARED
 
-BUNDLES = [FOLDER / f"{name}.json" for name in ENDINGS]
+BUNDLES = [HISTORIES / f"{name}.json" for name in ENDINGS]
 
 Event = dict[str, dict[str, object]]
 Events = dict[int, Event]
@@ -79,7 +80,7 @@ def ends_before_its_undos(events: Events) -> None:
 async def test_an_altered_history_is_refused_at_the_altered_event(
     alter: Callable[[Events], None], event: int, message: str
 ) -> None:
-    (run,) = load_histories(FOLDER / "cancelled.json").runs
+    (run,) = load_histories(HISTORIES / "cancelled.json").runs
     history = json.loads(json.dumps(run.history))
     events: Events = {int(one["eventId"]): one for one in history["events"]}
     alter(events)
@@ -117,11 +118,11 @@ def test_a_call_that_was_stopped_before_the_server_got_it_may_be_undone() -> Non
 async def test_the_command_reads_our_files_and_those_of_temporal(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    golden = FOLDER / "revoked.json"
+    ours = HISTORIES / "revoked.json"
     exported = tmp_path / "order-7.json"
-    exported.write_text(json.dumps(load_histories(golden).runs[0].history))
+    exported.write_text(json.dumps(load_histories(ours).runs[0].history))
 
-    code = await check_files([golden, exported])
+    code = await check_files([ours, exported])
 
     assert code == 0
     assert capsys.readouterr().out.splitlines() == [

@@ -11,7 +11,7 @@ import pytest
 
 from countermand import Countermand
 from countermand.cli import main
-from tests.integration.testing.histories.record_golden import FOLDER
+from tests.integration.compatibility.frozen import HISTORIES
 from tests.integration.testing.replay.agency import Agency, two_agents
 from tests.integration.testing.replay.recording import recorded
 
@@ -36,7 +36,7 @@ MALFORMED = {
     "a list": ("[]", "the file: Input should be an object"),
     "wrong shape": (bundle_with(steps=7), "steps: Input should be"),
     "no inputs": (bundle_with(runs={}), "first input is missing"),
-    "a history": ((FOLDER / "committed.json").read_text(), "use 'countermand history replay'"),
+    "a history": ((HISTORIES / "committed.json").read_text(), "use 'countermand history replay'"),
     "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
     "huge price": (bundle_with(steps=[STEP | {"price": {"amount": 10**30, "currency": "eur"}}]), "steps.0.price"),

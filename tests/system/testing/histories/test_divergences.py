@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.testing.histories.record_golden import FOLDER
+from tests.integration.compatibility.frozen import HISTORIES
 from tests.support.breaking_changes import BREAKS
 from tests.support.changed_tree import copy_with, run_in
 
@@ -16,7 +16,7 @@ def test_a_change_that_would_break_running_sagas_is_reported(name: str, tmp_path
     changed = BREAKS[name]
     copy_with([changed.change], tmp_path)
 
-    result = run_in(tmp_path, "countermand", "history", "replay", "--json", str(FOLDER / f"{changed.history}.json"))
+    result = run_in(tmp_path, "countermand", "history", "replay", "--json", str(HISTORIES / f"{changed.history}.json"))
 
     assert result.returncode == 1, result.stdout + result.stderr
     (divergences,) = json.loads(result.stdout).values()

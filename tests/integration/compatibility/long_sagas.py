@@ -1,6 +1,6 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
-"""The golden sagas of an application, with an audit log. Each function returns the ids of the workflows to record."""
+"""The workflows of an application whose histories a release records. Each function returns the ids to record."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -10,14 +10,21 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
+from temporalio.client import Client
 
 from countermand import (
+    Cost,
     Countermand,
     KeepOpenMiddleware,
+    Limit,
+    Limits,
+    Money,
     Plan,
     PlannedStep,
+    Policy,
     SagaReport,
     SagaRolledBack,
+    Selection,
     Toolset,
     compensable,
 )
@@ -26,6 +33,9 @@ from countermand.runtime.client import options_of
 from countermand.saga import PlannedSaga
 from countermand.saga.history.requests import if_found
 from countermand.saga.locks.service import shard_of
+from countermand.saga.model.retries import APPEND, Retry
+from countermand.saga.recovery.janitor import Janitor
+from countermand.saga.recovery.retrying import RetryActivity
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
@@ -39,7 +49,13 @@ def take_seat(what: str) -> str:
     return what
 
 
-TOOLS = Toolset(SLOW_BANK, take_seat)
+@compensable(undo=lambda: None, cost=Cost(lambda: Money(amount=500, currency="eur")))
+def buy_ticket(what: str) -> str:
+    """Buy a ticket."""
+    return what
+
+
+TOOLS = Toolset(SLOW_BANK, take_seat, buy_ticket)
 
 
 def _agent(sagas: Countermand) -> Any:  # noqa: ANN401 - LangGraph's types are partly unknown
@@ -59,6 +75,18 @@ def _plan(*calls: str) -> Plan:
 async def _run(sagas: Countermand, plan: Plan, saga_id: str) -> SagaReport:
     plan, client = plan.model_copy(update={"options": options_of(sagas.settings)}), await sagas.client()
     return await client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=sagas.task_queue)
+
+
+async def _ids_of(client: Client, workflow_type: str) -> list[str]:
+    """The ids of the workflows of a type, once Temporal lists any."""
+    ids: set[str] = set()
+
+    async def is_listed() -> bool:
+        ids.update([run.id async for run in client.list_workflows(f"WorkflowType = '{workflow_type}'")])
+        return bool(ids)
+
+    await until(is_listed)
+    return sorted(ids)
 
 
 async def own_graph(sagas: Countermand, _name: str) -> list[str]:
@@ -85,7 +113,7 @@ async def pending(sagas: Countermand, name: str) -> list[str]:
     await complete(client, Completion(key=call.key, status="changed"))
     await complete(client, Completion(key=(await running).pending[0].key, status="done"))
     await client.get_workflow_handle(f"residuals/{name}").result()
-    return [name]
+    return [name, *await _ids_of(client, "CompletionDelivery")]
 
 
 async def locks(sagas: Countermand, name: str) -> list[str]:
@@ -114,6 +142,58 @@ async def graph_messages(sagas: Countermand, session: str) -> list[str]:
     return [f"{session}/s1", f"{session}/t1", f"{session}/t2", f"{session}/m1", f"{session}/m2", session]
 
 
+async def batch(sagas: Countermand, _name: str) -> list[str]:
+    """A batch of a line that commits, and of one that is refused."""
+    graph: Any = create_agent(Obedient(script=()), SLOW_BANK.declared)
+    await sagas.arun_batch(["book_item:flight", "book_item:car"], graph=sagas.serve(graph, name="batches"))
+    client = await sagas.client()
+    return [*await _ids_of(client, "Swarm"), *await _ids_of(client, "StoredData")]
+
+
+async def revocation_job(sagas: Countermand, name: str) -> list[str]:
+    await _run(sagas, _plan("book_item:room"), name)
+    preview = await sagas.apreview_revoke(Selection(id=name), by="golden")
+    await sagas.aconfirm_revoke(preview.id, by="golden", reason="sent back")
+    return [name, *await _ids_of(await sagas.client(), "RevocationJob")]
+
+
+async def daily_limit(sagas: Countermand, name: str) -> list[str]:
+    """The second purchase is over the tenant's limit, so the reservation of the first is released."""
+    policy = Policy(limits=Limits(day=Limit(count=1)))
+    await _run(sagas, _plan("buy_ticket:opera", "buy_ticket:ballet").model_copy(update={"policy": policy}), name)
+    return [name, *await _ids_of(await sagas.client(), "LimitsWorkflow")]
+
+
+async def janitor(sagas: Countermand, name: str) -> list[str]:
+    client = await sagas.client()
+    await client.execute_workflow(Janitor.run, options_of(sagas.settings), id=name, task_queue=sagas.task_queue)
+    return [name]
+
+
+async def retried_append(sagas: Countermand, name: str) -> list[str]:
+    """A saga's audit entries are handed to the workflow that appends them after an outage."""
+    await _run(sagas, _plan("book_item:room"), name)
+    client = await sagas.client()
+    history = await client.get_workflow_handle(name).fetch_history()
+    activities = [event.activity_task_scheduled_event_attributes for event in history.events]
+    append = next(activity for activity in activities if activity.activity_type.name == APPEND)
+    retry = Retry(activity=APPEND, args=tuple(await client.data_converter.decode(append.input.payloads)))
+    await client.execute_workflow(RetryActivity.run, retry, id=f"audit/{name}", task_queue=sagas.task_queue)
+    return [f"audit/{name}"]
+
+
 LONG_SAGAS: dict[str, Callable[[Countermand, str], Awaitable[list[str]]]] = {
-    make.__name__.replace("_", "-"): make for make in (own_graph, outbox_revoked, pending, locks, graph_messages)
+    make.__name__.replace("_", "-"): make
+    for make in (
+        own_graph,
+        outbox_revoked,
+        pending,
+        locks,
+        graph_messages,
+        batch,
+        revocation_job,
+        daily_limit,
+        janitor,
+        retried_append,
+    )
 }

@@ -1,15 +1,12 @@
-"""Record the golden histories that are missing: ``make histories``. The others are a contract with running sagas."""
+"""The demo's sagas whose histories a release records: one for each way in which a saga can end."""
 
-import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from temporalio.client import Client
 
-from countermand import Countermand, Plan, PlannedStep
+from countermand import Plan, PlannedStep
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
@@ -18,15 +15,11 @@ from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
-from countermand.testing.histories.files import SagaHistories, export_histories
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
-from tests.integration.testing.histories.long_sagas import LONG_SAGAS, TOOLS
-from tests.support.own_graphs import settings_for
 
-FOLDER = Path(__file__).parent / "golden"
 QUEUE = "golden"
 ORDER = "A small environment in eu-west for ada@example.com at ada.example.dev, please"
 
@@ -149,26 +142,3 @@ async def recorder_on_new_servers() -> AsyncGenerator[Recorder]:
         build_worker(client, task_queue=QUEUE),
     ):
         yield Recorder(client, WorldUnderTest(served.url))
-
-
-async def _save(client: Client, name: str, workflow_ids: list[str]) -> None:
-    runs = [run for workflow_id in workflow_ids for run in (await export_histories(client, workflow_id)).runs]
-    SagaHistories(saga_id=workflow_ids[0], runs=tuple(runs)).save(FOLDER / f"{name}.json")
-    print(f"{name}: {', '.join(run.workflow_type for run in runs)}")  # noqa: T201 - progress
-
-
-async def main() -> None:
-    recorded = {path.stem for path in FOLDER.glob("*.json")}
-    async with recorder_on_new_servers() as recorder:
-        for name in sorted(ENDINGS.keys() - recorded):
-            await recorder.world.reset()
-            await ENDINGS[name](recorder, f"golden-{name}")
-            await _save(recorder.client, name, [f"golden-{name}"])
-        with TemporaryDirectory() as state:
-            async with Countermand(TOOLS, name=QUEUE, settings=settings_for(recorder.client, Path(state))) as sagas:
-                for name in sorted(LONG_SAGAS.keys() - recorded):
-                    await _save(await sagas.client(), name, await LONG_SAGAS[name](sagas, f"golden-{name}"))
-
-
-if __name__ == "__main__":
-    asyncio.run(main())

@@ -1,39 +1,35 @@
-"""The golden histories replay unchanged with the current code, arguments and order included."""
+"""The histories of each release replay with the current code: the same commands, arguments and idempotency keys."""
 
 import ast
-import base64
-import re
 from pathlib import Path
+from typing import cast
 
 import pytest
 
 import countermand
+from countermand import CountermandPlugin, Toolset
 from countermand.testing.histories.divergences import find_divergences
 from countermand.testing.histories.files import load_histories
-from tests.integration.testing.histories.long_sagas import LONG_SAGAS, TOOLS
-from tests.integration.testing.histories.record_golden import ENDINGS, FOLDER
+from tests.integration.compatibility.frozen import FOLDER
+from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
 from tests.support.toolset import SHARED
 
-FILES = sorted(FOLDER.glob("*.json"))
+FILES = sorted(FOLDER.glob("*/histories/*.json"))
 
 
-def test_every_kind_of_ending_has_a_history() -> None:
-    assert {path.stem for path in FILES} == {*ENDINGS, *LONG_SAGAS}
-
-
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parents[1].name}-{path.stem}")
 async def test_the_current_code_issues_the_recorded_commands(path: Path) -> None:
     divergences = await find_divergences(load_histories(path), TOOLS if path.stem in LONG_SAGAS else SHARED)
 
-    assert not divergences, "if no running saga depends on the old code, delete the file and run 'make histories'"
+    assert not divergences, "this would break users' open sagas: keep the old path behind workflow.patched()"
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_history_names_no_machine_and_no_path(path: Path) -> None:
-    text = path.read_bytes()
-    payloads = map(base64.b64decode, re.findall(rb'"data":"([^"]*)"', text))
+def test_every_workflow_type_has_a_history() -> None:
+    # Each workflow's class has the name under which it is registered.
+    registered = {kind.__name__ for kind in cast("list[type]", CountermandPlugin(Toolset()).workflows)}
+    recorded = {run.workflow_type for path in FILES for run in load_histories(path).runs}
 
-    assert not re.findall(rb"\b\d+@[\w-]+|/(?:home|Users|root|tmp|usr|work)/\S{1,40}", b" ".join([text, *payloads]))
+    assert registered - recorded == set(), "run it in long_sagas.py, and then 'make freeze RELEASE=next'"
 
 
 def test_no_workflow_waits_in_a_way_that_depends_on_the_version_of_python() -> None:

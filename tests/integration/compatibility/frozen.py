@@ -1,0 +1,32 @@
+"""The frozen releases: what earlier versions have written, and what the current code must still work with.
+
+Each folder in ``releases/`` was written once, by ``record.py``:
+
+    histories/       Temporal histories of every workflow type
+    state/           the databases of the application in ``travel.py``, and Temporal's, with sagas that are still open
+    bundles/         recorded runs of that application
+    interface.txt    the public names, commands, exit codes and settings
+    SHA256SUMS       the checksums of these files
+"""
+
+import hashlib
+from pathlib import Path
+
+FOLDER = Path(__file__).parent / "releases"
+RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
+
+HISTORIES = FOLDER / "0.4" / "histories"
+"""For other tests that need a real history. These never change, so a test may name their events."""
+
+MANIFEST = "SHA256SUMS"
+
+
+def checksum(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def manifest_of(release: Path) -> list[str]:
+    """The lines that ``sha256sum`` would print for the files of a release."""
+    files = [path for path in release.rglob("*") if path.is_file() and path != release / MANIFEST]
+    names = sorted(file.relative_to(release).as_posix() for file in files)
+    return [f"{checksum(release / name)}  {name}" for name in names]

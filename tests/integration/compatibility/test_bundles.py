@@ -1,0 +1,24 @@
+"""The bundles of each release still replay, so users' tests survive an upgrade."""
+
+from pathlib import Path
+
+import pytest
+
+from countermand.testing import replay_bundle
+from tests.integration.compatibility.frozen import RELEASES
+from tests.integration.compatibility.travel import AGENCY, agent_of, application
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("bundle", "undone"), [("committed", ["hotel", "flight"]), ("rolled-back", ["bus"])])
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_a_bundle_makes_its_calls_and_its_undos(release: Path, bundle: str, undone: list[str]) -> None:
+    AGENCY.reset({})
+    path = release / "bundles" / f"{bundle}.json"
+
+    # With ``state``, a saga that commits is revoked.
+    replay_bundle(agent_of(application()), path, real=["book"], state=lambda: sorted(AGENCY.bookings.values()))
+
+    assert [cancellation.item for cancellation in AGENCY.cancellations] == undone
+    assert AGENCY.bookings == {}

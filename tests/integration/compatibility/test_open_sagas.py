@@ -1,0 +1,100 @@
+"""An upgrade: the current code takes over the real Temporal server of each release, with the sagas that were open."""
+
+from collections.abc import AsyncGenerator
+
+import pytest
+from langgraph.types import Command
+
+from countermand import SagaRolledBack
+from countermand.operations import Choice, Decision, decide
+from countermand.testing import until
+from tests.integration.compatibility.deployment import (
+    TEMPORAL_FILE,
+    Deployment,
+    deployed,
+    restore_state,
+    restore_temporal,
+    temporal_on,
+)
+from tests.integration.compatibility.frozen import RELEASES
+from tests.integration.compatibility.travel import AGENCY, Cancellation, thread
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.name)
+async def travel(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncGenerator[Deployment]:
+    """The tests share it, and each has sagas of its own."""
+    folder = tmp_path_factory.mktemp("state")
+    restore_state(request.param, folder)
+    await restore_temporal(request.param, folder / TEMPORAL_FILE)
+    async with temporal_on(folder / TEMPORAL_FILE) as temporal, deployed(folder, temporal.host) as travel:
+        yield travel
+
+
+def undo_of(item: str) -> Cancellation:
+    """The undo that the provider must get for an item that the release has booked."""
+    (key,) = AGENCY.keys_of(item)
+    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=f"{key}:undo")
+
+
+def saga_of(item: str) -> str:
+    (key,) = AGENCY.keys_of(item)
+    return key.rsplit(":", 2)[0]
+
+
+async def test_an_interrupted_run_is_resumed_and_commits_with_the_keys_of_its_saga(travel: Deployment) -> None:
+    (train,) = AGENCY.keys_of("train")
+
+    state = await travel.agent.ainvoke(Command(resume="yes"), thread("to-commit"))
+
+    assert AGENCY.keys_of("train") == [train]
+    assert AGENCY.keys_of("dinner") == [train.removesuffix(":1") + ":2"]
+    report = await travel.sagas.areport(state)
+    assert report is not None
+    assert report.state == "committed"
+
+
+async def test_an_interrupted_run_that_fails_undoes_the_calls_of_the_release(travel: Deployment) -> None:
+    expected = [undo_of("tent")]
+    AGENCY.cancellations.clear()
+
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        await travel.agent.ainvoke(Command(resume="yes"), thread("to-roll-back"))
+
+    assert AGENCY.cancellations == expected
+    assert rolled_back.value.report.state == "compensated"
+
+
+async def test_a_rollback_that_had_stopped_halfway_is_finished_in_order(travel: Deployment) -> None:
+    """The release had cancelled the bike, and the provider had refused to cancel the cabin."""
+    saga_id = saga_of("boat")
+    expected = [undo_of("cabin"), undo_of("boat")]
+    AGENCY.cancellations.clear()
+
+    await decide(await travel.sagas.client(), saga_id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+
+    async def is_compensated() -> bool:
+        return (await travel.sagas.areport(saga_id)).state == "compensated"
+
+    await until(is_compensated)
+    assert AGENCY.cancellations == expected
+
+
+async def test_a_committed_saga_is_revoked_from_its_history(travel: Deployment) -> None:
+    expected = [undo_of("hotel"), undo_of("flight")]
+    AGENCY.cancellations.clear()
+
+    report = await travel.sagas.arevoke(saga_of("flight"), by="grace", reason="booked twice")
+
+    assert AGENCY.cancellations == expected
+    assert report.state == "compensated"
+
+
+async def test_a_conversation_with_a_served_graph_continues(travel: Deployment) -> None:
+    ending = await travel.say("chat", "book:same")
+
+    assert [key.partition(":")[0] for key in AGENCY.keys_of("tour")] == ["chat/t1", "chat/t2"]
+    assert ending == "committed"
