@@ -102,10 +102,11 @@ async def temporal_on(file: Path) -> AsyncGenerator[Temporal]:
         port = free.getsockname()[1]
     host = f"127.0.0.1:{port}"
     command = [str(find_temporal().path), "server", "start-dev", "--headless", "--ip=127.0.0.1", f"--port={port}"]
-    command += [f"--namespace={NAMESPACE}", f"--db-filename={file}", "--sqlite-pragma=synchronous=off"]
+    # The server stores the name of its file, which therefore has no folder.
+    command += [f"--namespace={NAMESPACE}", f"--db-filename={file.name}", "--sqlite-pragma=synchronous=off"]
     command += [f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES]
     command += ["--log-level=never", "--output=none", *LOW_LATENCY, *_SCANNERS_OFF]
-    server = await asyncio.create_subprocess_exec(*command, process_group=servers_group())
+    server = await asyncio.create_subprocess_exec(*command, cwd=file.parent, process_group=servers_group())
 
     async def connect() -> Client:
         return await Client.connect(host, namespace=NAMESPACE, runtime=silent_runtime())

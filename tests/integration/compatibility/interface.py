@@ -34,7 +34,7 @@ def _python_names() -> Iterator[str]:
                 yield from _members(f"{package}.{name}", value)
 
 
-def _members(path: str, kind: type) -> Iterator[str]:
+def _members(path: str, kind: type[object]) -> Iterator[str]:
     """The values of an enum, or the fields, properties and methods that a class has from our code."""
     if issubclass(kind, Enum):
         yield from (f"name {path}.{member.name} = {member.value}" for member in kind)
@@ -70,7 +70,7 @@ def _commands(group: App, path: str) -> Iterator[str]:
     """The commands below a group with their options, without those that other packages add."""
     if group.default_command is not None and group.default_command.__module__.startswith("countermand"):
         yield f"command {path}"
-        for argument in group.assemble_argument_collection():
+        for argument in group.assemble_argument_collection(default_parameter=app.default_parameter):
             yield from (f"command {path} {name}" for name in argument.names if name.startswith("-"))
     for name in group:
         if not name.startswith("-"):

@@ -1,6 +1,7 @@
 """Record what this version writes as a new folder in ``releases/``: ``make freeze RELEASE=0.5``."""
 
 import asyncio
+import logging
 import sys
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
@@ -154,4 +155,6 @@ def record(release: Path) -> None:
 
 
 if __name__ == "__main__":
+    # Temporal logs a warning with a traceback for each fault that the sagas meet on purpose.
+    logging.disable(logging.WARNING)
     record(FOLDER / sys.argv[1])

@@ -10,6 +10,7 @@ import countermand
 from countermand import CountermandPlugin, Toolset
 from countermand.testing.histories.divergences import find_divergences
 from countermand.testing.histories.files import load_histories
+from countermand.tools.builtin.toolset import BUILTIN
 from tests.integration.compatibility.frozen import FOLDER
 from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
 from tests.support.toolset import SHARED
@@ -19,7 +20,9 @@ FILES = sorted(FOLDER.glob("*/histories/*.json"))
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parents[1].name}-{path.stem}")
 async def test_the_current_code_issues_the_recorded_commands(path: Path) -> None:
-    divergences = await find_divergences(load_histories(path), TOOLS if path.stem in LONG_SAGAS else SHARED)
+    tools = Toolset(BUILTIN, TOOLS) if path.stem in LONG_SAGAS else SHARED
+
+    divergences = await find_divergences(load_histories(path), tools)
 
     assert not divergences, "this would break users' open sagas: keep the old path behind workflow.patched()"
 
