@@ -1,5 +1,5 @@
 # Your application on one machine: Temporal on PostgreSQL, Redis, two workers and the page.
-# In its folder, run deploy/init.py, which sets the variables and creates the secrets. See docs/guides/deploy.md.
+# In its folder, run deploy/init.py, which sets the variables and creates the secrets. See docs/guides/compose.md.
 
 x-service: &service
   restart: unless-stopped

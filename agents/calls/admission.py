@@ -52,7 +52,7 @@ Queue = Literal["start", "new", "open", "lock"]
 
 
 class Meters:
-    """The metrics of a process's queues. docs/guides/telemetry.md lists them."""
+    """The metrics of a process's queues. docs/reference/operations.md lists them."""
 
     def __init__(self, meter: MetricMeter) -> None:
         self._waiting = meter.create_gauge("countermand_admission_waiting", "Requests that wait, by queue.")

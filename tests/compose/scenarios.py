@@ -28,7 +28,7 @@ DRAINAGE_SECONDS = 20
 LONGEST_TURN_SECONDS = 45
 """It includes the restart of the page."""
 SWARM = 100
-GUIDE = (ROOT / "docs" / "guides" / "deploy.md").read_text("utf-8")
+GUIDE = (ROOT / "docs" / "guides" / "backups.md").read_text("utf-8")
 
 
 def from_the_guide(word: str) -> str:

@@ -169,9 +169,8 @@ async def check(*, json_output: Json = False) -> int:
     else:
         for step in stranded:
             stdout().print(step.line, soft_wrap=True)
-        stdout().print(
-            f"{len(stranded)} steps could not be undone by this build." if stranded else "Nothing is stranded."
-        )
+        steps = counted(len(stranded), "step")
+        stdout().print(f"{steps} could not be undone by this build." if stranded else "Nothing is stranded.")
     return NEEDS_ATTENTION if stranded else COMMITTED
 
 
@@ -348,7 +347,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
         "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",
         f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_TOOLS'])}.",
-        "Then decide each held saga with 'countermand saga resolve' (docs/guides/deploy.md).",
+        "Then decide each held saga with 'countermand saga resolve' (docs/guides/backups.md).",
     ]
     stdout().print("\n".join(lines), soft_wrap=True)
     return 0

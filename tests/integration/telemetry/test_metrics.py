@@ -48,7 +48,7 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
     assert result.saga.state is SagaState.COMPENSATED
     assert re.search(r'countermand_sagas_total\{.*state="compensated".*\} 1\n', served)
     assert re.search(r'countermand_undos_total\{.*outcome="done".*tool="reserve_stock".*\} 1\n', served)
-    documented = re.findall(r"`(countermand_\w+)`", (ROOT / "docs/guides/telemetry.md").read_text("utf-8"))
+    documented = re.findall(r"`(countermand_\w+)`", (ROOT / "docs/reference/operations.md").read_text("utf-8"))
     alerting = re.findall(r"countermand_\w+", (ROOT / "deploy/observe/alerts.yaml").read_text("utf-8"))
     assert len(documented) > 5
     assert {name for name in {*documented, *alerting} if name not in served} <= {"countermand_model_cost_micros_total"}

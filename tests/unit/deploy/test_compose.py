@@ -116,7 +116,7 @@ def metrics_of_the_dashboard(prefix: str) -> set[str]:
 
 
 def test_the_dashboard_shows_documented_metrics() -> None:
-    documented = re.findall(r"`(countermand_\w+)`", (ROOT / "docs/guides/telemetry.md").read_text("utf-8"))
+    documented = re.findall(r"`(countermand_\w+)`", (ROOT / "docs/reference/operations.md").read_text("utf-8"))
 
     assert len(metrics_of_the_dashboard("countermand")) > 5
     assert metrics_of_the_dashboard("countermand") <= set(documented)
