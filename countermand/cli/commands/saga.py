@@ -189,7 +189,8 @@ async def reconcile(
 def _show_reconciliation(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
-    console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
+    effects = counted(reconciliation.effects, "effect")
+    console.print(f"Compared {effects} with {counted(reconciliation.sagas, 'saga')}: {differences}.")
     _show_omissions(reconciliation)
     if reconciliation.findings:
         table = Table("finding", "tool", "key", "id", "amount", "detail")

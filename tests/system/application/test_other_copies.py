@@ -187,7 +187,7 @@ def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field:
     found = shop.run("-m", "countermand", "upgrade", "check")
 
     assert f"the recorded {field} is no longer read" in found
-    assert found.endswith("1 steps could not be undone by this build.")
+    assert found.endswith("1 step could not be undone by this build.")
     assert (shop.run("shop.py", "revoke", saga_id), shop.stock) == ("needs_attention", (5, 10))
 
 
