@@ -12,6 +12,9 @@ from rich.text import Text
 
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
+_UNWRAPPED = 10_000
+"""The width of a table in a pipe, where each row should be one line."""
+
 
 def usage_error(message: str) -> CycloptsError:
     """An error that Countermand reports in one line, with the exit code 2."""
@@ -34,7 +37,10 @@ def print_table(title: str, headers: Iterable[str], rows: list[tuple[str, ...]])
     table = Table(*columns, title=f"{title} ({len(rows)})", title_justify="left")
     for row in rows:
         table.add_row(*(Text(_escaped(cell)) for cell in row))
-    Console().print(table)
+    console = Console()
+    if not console.is_terminal:
+        console.width = _UNWRAPPED
+    console.print(table)
 
 
 def _escaped(text: str) -> str:
