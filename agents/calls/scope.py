@@ -210,9 +210,7 @@ class CallScope:
 
     def _stop(self, why: str) -> NoReturn:
         """Fail the transaction, also if the graph handles the error that this raises."""
-        error = ToolDeclarationError(why)
-        self.transaction.fail(error)
-        raise error
+        self.transaction.stop(ToolDeclarationError(why))
 
     @contextmanager
     def _calling(self, invocation: Invocation) -> Generator[_Call]:
@@ -262,9 +260,7 @@ class CallScope:
             )
         if task is None:
             # The call comes from a graph that is not wrapped, whose interrupts, retries and failures we don't see.
-            error = NoTransaction(tool.name)
-            self.transaction.fail(error)
-            raise error
+            self.transaction.stop(NoTransaction(tool.name))
         self._check_principals()
         return task
 

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, Protocol, TypeVar, cast, get_args
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast, get_args
 
 from langgraph.config import get_stream_writer
 from langgraph.runtime import Runtime, get_runtime
@@ -280,6 +280,11 @@ class Transaction:
         if isinstance(self.state, Running) and self.state.failure is None:
             self.state = Running(error)
 
+    def stop(self, error: Exception) -> NoReturn:
+        """Raise an error that keeps the transaction from committing, even if the graph or the block handles it."""
+        self.fail(error)
+        raise error
+
     def show(self, event: JsonObject) -> None:
         """Write an event to the ``custom`` stream of the running graph, if ``progress`` was asked for."""
         if self.options.progress:
@@ -354,27 +359,10 @@ class Transaction:
         The inner code may supply what the outer code has left open, as when a plain ``transaction()`` runs a graph that
         was wrapped with a policy. Its ``rollback``, ``reads`` and ``undeclared`` stay with its own ``CallScope``.
         """
-        outer = self.options
-        if inner.dry_run and not outer.dry_run:
-            error = CountermandError("a dry run is a whole saga: pass dry_run to the outermost run or block")
-            # The outer code has real effects, which must not be committed even if that code handles the error.
-            self.fail(error)
-            raise error
+        if conflict := self._conflict_with(inner):
+            self.stop(CountermandError(conflict))
 
-        # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
-        # first model call that asks for a budget.
-        may_have_started = self._tools or self.key or outer.budgets
-        is_policy_fixed = outer.policy or may_have_started
-        if inner.policy not in (None, outer.policy) and is_policy_fixed:
-            raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
-        if outer.budgets and inner.budgets not in (None, outer.budgets):
-            raise CountermandError("a saga has one set of budgets: pass it to the outermost wrap()")
-        # A principal that is a function has a value only within a task. ``CallScope`` compares that at each step.
-        are_both_values = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
-        if are_both_values and outer.principal != inner.principal:
-            raise CountermandError(
-                f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
-            )
+        outer = self.options
         self.options = replace(
             outer,
             principal=outer.principal or inner.principal,
@@ -384,6 +372,26 @@ class Transaction:
             approvals="text" if inner.approvals == "text" else outer.approvals,
             progress=outer.progress or inner.progress,
         )
+
+    def _conflict_with(self, inner: TransactionOptions) -> str:
+        """Why a nested block or graph with these options can't be part of this saga; empty if it can."""
+        outer = self.options
+        if inner.dry_run and not outer.dry_run:
+            return "a dry run is a whole saga: pass dry_run to the outermost run or block"
+
+        # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
+        # first model call that asks for a budget.
+        may_have_started = self._tools or self.key or outer.budgets
+        is_policy_fixed = outer.policy or may_have_started
+        if inner.policy not in (None, outer.policy) and is_policy_fixed:
+            return "a saga has one policy: pass it to the outermost wrap() or transaction()"
+        if outer.budgets and inner.budgets not in (None, outer.budgets):
+            return "a saga has one set of budgets: pass it to the outermost wrap()"
+        # A principal that is a function has a value only within a task. ``CallScope`` compares that at each step.
+        are_both_values = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
+        if are_both_values and outer.principal != inner.principal:
+            return f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
+        return ""
 
     def check_open(self) -> None:
         """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""
@@ -497,15 +505,13 @@ class Transaction:
         self.remote.start = self.remote.start.model_copy(update={"principal": principal})
         if isinstance(self.options.principal, Principal):
             # Checked now, because the run may commit without another call, which would check it.
-            try:
+            with suppress(CountermandError):
                 self.check_principal(self.options.principal)
-            except CountermandError as error:
-                self.fail(error)
 
     def check_principal(self, principal: Principal) -> None:
-        """Raise ``CountermandError`` if the saga runs for someone else."""
+        """Fail the transaction, and raise ``CountermandError``, if the saga runs for someone else."""
         if principal != self.remote.start.principal:
-            raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
+            self.stop(CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}"))
 
     @property
     def needs_saga(self) -> bool:

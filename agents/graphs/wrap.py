@@ -303,10 +303,7 @@ class _Stream:
         """Let this graph's calls be steps of the outer graph's saga. Raises for an option that would be ignored."""
         if options.check or options.may_end_early:
             option = "check" if options.check else "may_end_early"
-            error = ValueError(f"{option}= is for the outermost graph, whose end commits")
-            # The outer graph may swallow the error, and must not commit then.
-            outer.transaction.fail(error)
-            raise error
+            outer.transaction.stop(ValueError(f"{option}= is for the outermost graph, whose end commits"))
         self._config = self._with_scope(self._config, outer.nested(options))
 
     def _make_thread_read_only(self) -> None:

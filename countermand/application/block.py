@@ -46,7 +46,8 @@ class TransactionBlock:
         outer = current_scope()
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
             if key is not None:
-                raise ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
+                error = ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
+                outer.transaction.stop(error)
             self._scope = outer.nested(options)
         else:
             self._scope = CallScope(begin(options), options)

@@ -20,7 +20,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.types import CachePolicy, Command, interrupt
 
-from countermand import Countermand, SagaRolledBack, compensable
+from countermand import Countermand, CountermandError, Policy, Principal, SagaRolledBack, compensable
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
@@ -264,3 +264,43 @@ def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) ->
 def test_a_method_is_declared_on_its_object(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match="on an instance"):
         compensable(undo=desk.cancel)(Desk.reserve)
+
+
+def _eve(_runtime: object) -> Principal:
+    return Principal(user="eve")
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"policy": Policy(approvals={"book": "always"})}, "one policy"),
+        ({"principal": Principal(user="eve")}, "one principal"),
+        ({"principal": _eve}, "another principal"),
+    ],
+)
+def test_a_nested_graph_that_does_not_fit_its_saga_fails_the_run(
+    sagas: Countermand, desk: Desk, options: dict[str, Any], error: str
+) -> None:
+    inner = sagas.wrap(desk.agent("book:hotel"), **options)
+
+    def plan_trip(_state: object) -> None:
+        desk.book("flight")
+        with suppress(CountermandError):
+            inner.invoke(GO)
+
+    with pytest.raises(CountermandError, match=error):
+        sagas.wrap(chain(plan_trip), principal=Principal(user="ada")).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+def test_so_does_a_nested_block_with_a_key(sagas: Countermand, desk: Desk) -> None:
+    def plan_trip(_state: object) -> None:
+        desk.book("flight")
+        with suppress(ValueError), sagas.transaction(idempotency_key="hotel"):
+            desk.book("hotel")
+
+    with pytest.raises(SagaRolledBack, match="one idempotency_key"):
+        sagas.wrap(chain(plan_trip)).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
