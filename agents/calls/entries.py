@@ -64,6 +64,7 @@ class Entry(BaseModel):
         pivots: The call is irreversible, and not queued.
         queued: The call waits in the outbox for the commit.
         shared: Every process of the call's release has the tool. A process that lacks it can't continue the run.
+        by_namesake: The tool is not the one that its name stands for in the graph or the application.
         locks: The call takes a lock, or may.
         released: The graph no longer has the call's result, and has to make the call again.
         superseded: The call does not count at the run's end: it is a read, ``once_per`` has found it done before, or
@@ -95,6 +96,7 @@ class Entry(BaseModel):
     pivots: bool = False
     queued: bool = False
     shared: bool = False
+    by_namesake: bool = False
     locks: bool = False
     status: Status = Status.NO_EFFECT
     released: bool = False

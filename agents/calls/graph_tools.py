@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 
+from countermand.agents.calls.arguments import parameters_of
+from countermand.agents.calls.known_tools import KnownTools
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect
@@ -22,7 +24,8 @@ from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
 class GraphTools:
     """The tools of the outermost graph that a transaction runs."""
 
-    def __init__(self) -> None:
+    def __init__(self, of_application: KnownTools) -> None:
+        self._of_application = of_application
         self._own: Mapping[str, BaseTool] = {}
 
     def use(self, graph: Graph) -> None:
@@ -36,6 +39,19 @@ class GraphTools:
     def is_own(self, name: str) -> bool:
         """Whether a name is that of a tool in one of the graph's own tool nodes."""
         return name in self._own
+
+    def find(self, name: str) -> AnyTool | None:
+        """The declared tool that a name stands for in every process: the graph's own, or else the application's."""
+        own = self._own.get(name)
+        return own.definition.tool if isinstance(own, SagaTool) else self._of_application.find(name)
+
+    def is_namesake(self, tool: AnyTool) -> bool:
+        """Whether a tool's name stands for another tool, with other parameters. A subagent may have such a tool."""
+        if len(namesakes.variants(tool.name)) == 1:
+            # This saves a search of the modules.
+            return False
+        found = self.find(tool.name)
+        return found is not None and parameters_of(found) != parameters_of(tool)
 
     def is_known(self, name: str) -> bool:
         """Whether a name is that of a tool here. A model also "calls" structured responses and its client's tools."""

@@ -149,6 +149,7 @@ class StepCall:
         # ``once_per`` takes a lock on its action, and a script may call a tool that has locks.
         entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
         entry.shared = self._transaction.is_shared(self._tool.name)
+        entry.by_namesake = self._transaction.graph_tools.is_namesake(self._tool)
         entry.parameters = parameters_of(self._tool)
         entry.shown = describe_call(self._tool.name, args)
         entry.may_differ = frozenset(self._invocation.tool.definition.declared.alternatives)

@@ -241,7 +241,7 @@ class Transaction:
         self.state: Running | Finished = Running()
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.memo = CallMemo()
-        self.graph_tools = GraphTools()
+        self.graph_tools = GraphTools(engine.activities.known)
         self.reads = Reads(self.graph_tools)
         self.decisions = Decisions(engine)
         self.active_runs: set[object] = set()

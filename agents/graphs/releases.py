@@ -57,7 +57,7 @@ def check_tools(memo: CallMemo, tools: GraphTools) -> None:
                 f"resumed: declare it when the process starts, or give its successor formerly={name!r}"
             )
     for call in begun:
-        if changed := _changed_parameters(call):
+        if changed := _changed_parameters(call, tools):
             raise IncompatibleRelease(
                 f"the run has called {call.tool}, whose parameters have changed since ({', '.join(changed)}), so it "
                 "was not resumed: keep their names, types and defaults until its open runs have ended, and give a new "
@@ -69,13 +69,16 @@ def ask_for_changed_tools(remains: Remains, memo: CallMemo, tools: GraphTools) -
     """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
     for call in memo.entries:
         is_earlier_effect = call.committed_in and call.shared and not call.superseded
-        if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call)):
+        if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call, tools)):
             remains.tools.add(call.tool)
     remains.has_unknown_tool = not all(map(tools.is_known, remains.tools))
 
 
-def _changed_parameters(call: Entry) -> list[str]:
+def _changed_parameters(call: Entry, tools: GraphTools) -> list[str]:
     """Name the parameters of a call's tool that have changed since the call was made."""
+    own_tool = None if call.by_namesake else tools.find(call.tool)
+    if own_tool and (changed := changed_parameters(call.parameters, own_tool)):
+        return changed
+    # The call's tool is one of these, so it has changed if they all differ.
     by_tool = [changed_parameters(call.parameters, tool) for tool in namesakes.variants(call.tool)]
-    # Of several tools with the same name, any one may be the call's.
     return min(by_tool, key=len, default=list[str]())
