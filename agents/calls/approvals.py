@@ -64,6 +64,11 @@ class Edit(BaseModel):
     type: Literal["edit"]
     edited_action: Action
 
+    def unwritten(self, args: JsonObject) -> tuple[str, ...]:
+        """Name the arguments of the resulting call whose values the person has not written, such as defaults."""
+        written = self.edited_action.args
+        return tuple(name for name, value in args.items() if written.get(name) != value)
+
 
 class Verdict(BaseModel):
     """A person's approval or rejection of a call. The model reads the ``message`` of a rejection."""

@@ -434,6 +434,7 @@ class StepCall:
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
         shares_task = bool(self._invocation.call_id) and self._task.only_call is None
+        edit = answer.decision if answer and isinstance(answer.decision, Edit) else None
 
         return CallDetails(
             identity=self._entry.identity,
@@ -443,7 +444,8 @@ class StepCall:
             seen=self._relevant_reads(args),
             reason=answer.decision.message if answer and isinstance(answer.decision, Verdict) else "",
             context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
-            is_edited=answer is not None and isinstance(answer.decision, Edit),
+            is_edited=edit is not None,
+            unwritten=edit.unwritten(args) if edit else (),
             ask=REPEAT if may_repeat_what_remains else None,
             agent=self._agent,
             script_tools=script_tools_of(definition),

@@ -230,6 +230,7 @@ class CallDetails(Frozen):
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
         is_edited: Its user has approved the call with arguments of their own.
+        unwritten: The arguments of an edited call whose values its user has not written, such as defaults.
         ask: A rule of the client's own by which the call needs an approval.
         agent: The agent that chose the call; by default the transaction's.
         script_tools: If the call is a plan script, the tools that it may call.
@@ -246,6 +247,7 @@ class CallDetails(Frozen):
     seen: SessionState = SessionState()
     reason: str = ""
     is_edited: bool = Field(default=False, exclude_if=not_)
+    unwritten: tuple[str, ...] = Field(default=(), exclude_if=not_)
     ask: str | None = None
     context: RecordedContext = ()
     agent: str | None = None

@@ -155,8 +155,10 @@ class Questions:
             return False
         if shown is None or request.question != shown.id:
             return False
-        # The user has seen the arguments that they have edited. Any other change needs another question, as when a
+        # The user has seen the arguments that they have written. Any other change needs another question, as when a
         # release has changed a default.
+        if any(call.args.get(name) != shown.call.args.get(name) for name in request.details.unwritten):
+            return False
         has_own_arguments = request.details.is_edited and call.args != shown.call.args
         return has_own_arguments or _is_same_call(call, shown.call)
 

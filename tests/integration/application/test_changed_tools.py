@@ -37,7 +37,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from countermand.tools.langchain import namesakes
-from tests.support.own_graphs import GO, THREAD, Desk, asks, says
+from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
 
@@ -268,6 +268,67 @@ def test_a_changed_default_holds_an_agent_that_has_asked_for_an_approval(shop: S
     with pytest.raises(IncompatibleRelease, match="cents"):
         release(90_000).invoke(APPROVE, THREAD)
     assert shop.paid == []
+
+
+@pytest.mark.parametrize(("price", "shown", "paid"), [(100, [], ["tip 100"]), (90_000, [90_000], ["tip 90000"])])
+def test_an_edit_covers_an_omitted_argument_only_as_it_was_shown(
+    shop: Shop, price: int, shown: list[int], paid: list[str]
+) -> None:
+    def release(price: int) -> Any:
+        tool = priced_payment(shop, price)
+        pay = RunnableLambda[object, None](lambda _state: tool.invoke({"what": "fare"}) and None)
+        graph = StateGraph(MessagesState).add_node("pay", pay).add_edge(START, "pay")
+        return shop.sagas.wrap(graph.compile(shop.saver), policy=asking_for(shop.old))
+
+    edit = {"type": "edit", "edited_action": {"name": shop.old, "args": {"what": "tip"}}}
+    release(100).invoke(GO, THREAD)
+    second = release(price)
+
+    questions = second.invoke(Command(resume={"decisions": [edit]}), THREAD).get("__interrupt__", [])
+    assert [question.value["action_requests"][0]["args"]["cents"] for question in questions] == shown
+
+    if questions:
+        assert shop.paid == []
+        second.invoke(APPROVE, THREAD)
+    assert shop.paid == paid
+
+
+def test_another_tool_with_the_old_parameters_does_not_let_a_changed_one_pass(shop: Shop) -> None:
+    def release(tool: BaseTool) -> Any:
+        @wrap_tool_call
+        def ask_afterwards(request: Any, handler: Any) -> Any:
+            answer = handler(request)
+            interrupt("Was that all?")
+            return answer
+
+        model = says(asks(shop.old, what="fare", cents=100), "Done.")
+        return shop.sagas.wrap(create_agent(model, [tool], middleware=[ask_afterwards], checkpointer=shop.saver))
+
+    unchanged: Any = priced_payment(shop, 100)
+    release(unchanged).invoke(GO, THREAD)
+    changed = priced_payment(shop, 200)
+    # Another agent of the process still has the tool as it was.
+    namesakes.note(unchanged.declaration)
+
+    with pytest.raises(IncompatibleRelease, match="cents"):
+        release(changed).invoke(Command(resume="Yes."), THREAD)
+    assert shop.paid == ["fare 100"]
+
+
+def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_run(shop: Shop) -> None:
+    of_application: Any = priced_payment(shop, 100)
+    shop.sagas.add(of_application)
+    of_node = shop.payment_tool(shop.old)
+
+    def pay_and_ask(_state: object) -> None:
+        of_node.invoke({"what": "fare"})
+        interrupt("Anything else?")
+
+    graph = shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver))
+    graph.invoke(GO, THREAD)
+    graph.invoke(Command(resume="No."), THREAD)
+
+    assert shop.paid == ["fare"]
 
 
 @pytest.mark.parametrize("change", ["default", "name"])
