@@ -23,7 +23,9 @@ from temporalio.converter import (
     CompositePayloadConverter,
     DataConverter,
     DefaultFailureConverter,
+    DefaultFailureConverterWithEncodedAttributes,
     ExternalStorage,
+    FailureConverter,
     PayloadConverter,
     StorageDriver,
     StorageDriverClaim,
@@ -61,19 +63,33 @@ def data_converter(
     """The client's converter with pydantic payloads and masked failures. An existing payload codec is kept.
 
     With a cipher, failures are encrypted like payloads, and plain payloads are refused unless ``accept_plain``.
+
+    Raises:
+        CountermandError: The given converter has a failure converter of the user's own.
     """
     # What the user or another plugin has configured is kept, unless it can't convert our models.
     converter = given or DataConverter()
     if not _converts_pydantic_models(converter):
         converter = dataclasses.replace(converter, payload_converter_class=UnencryptedPayloadConverter)
-    if converter.failure_converter_class is DefaultFailureConverter:
-        converter = dataclasses.replace(converter, failure_converter_class=MaskingFailureConverter)
+    converter = dataclasses.replace(converter, failure_converter_class=_masking(converter.failure_converter_class))
     if converter.payload_codec is not None or cipher is None:
         return converter
     return dataclasses.replace(
         converter,
         failure_converter_class=EncodingFailureConverter,
         payload_codec=EncryptingCodec(cipher, accept_plain=accept_plain),
+    )
+
+
+def _masking(given: type[FailureConverter]) -> type[FailureConverter]:
+    """The failure converter that does what a given one does, and masks secrets. Raises ``CountermandError``."""
+    if given in {DefaultFailureConverter, MaskingFailureConverter}:
+        return MaskingFailureConverter
+    if given in {DefaultFailureConverterWithEncodedAttributes, EncodingFailureConverter}:
+        return EncodingFailureConverter
+    raise CountermandError(
+        f"the failure converter {given.__name__} would keep Countermand from masking the secrets in failures: remove "
+        "it, or give Countermand a client of its own"
     )
 
 

@@ -11,10 +11,17 @@ from pathlib import Path
 
 import pytest
 from temporalio.api.common.v1 import Payload
+from temporalio.api.failure.v1 import Failure
 from temporalio.client import Client
-from temporalio.converter import DataConverter, WorkflowSerializationContext
+from temporalio.converter import (
+    DataConverter,
+    DefaultFailureConverter,
+    DefaultFailureConverterWithEncodedAttributes,
+    WorkflowSerializationContext,
+)
 
-from countermand import SagaState
+from countermand import CountermandError, SagaState
+from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import (
     KEY_FILE,
     KEY_VARIABLE,
@@ -181,3 +188,25 @@ async def test_an_outage_of_the_database_is_reported_as_that(without_key: Client
             await until(last_failure)
             assert "audit.db is unavailable: unable to open database file" in await last_failure()
             await handle.terminate()
+
+
+@pytest.mark.parametrize("cipher", [None, AesGcm([NEW])])
+def test_a_failure_converter_of_the_user_is_refused(cipher: AesGcm | None) -> None:
+    class OwnFailures(DefaultFailureConverter):
+        """It would store a failure's text as it is."""
+
+    with pytest.raises(CountermandError, match="OwnFailures"):
+        data_converter(cipher, DataConverter(failure_converter_class=OwnFailures))
+
+
+async def test_temporals_converter_that_encodes_failures_masks_them_too() -> None:
+    converter = data_converter(
+        None, DataConverter(failure_converter_class=DefaultFailureConverterWithEncodedAttributes)
+    )
+    failure = Failure()
+
+    await converter.encode_failure(ValueError("card 4242424242424242 was declined"), failure)
+
+    assert failure.message == "Encoded failure"
+    assert b"was declined" in failure.encoded_attributes.data
+    assert b"4242424242424242" not in failure.SerializeToString()
