@@ -27,6 +27,7 @@ from langchain_core.runnables.config import RunnableConfig, var_child_runnable_c
 from langgraph import errors, func
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
+from langgraph.channels import LastValue
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
@@ -142,6 +143,15 @@ def has_failed_with(saved: CheckpointTuple, kind: type[Exception]) -> bool:
     """Whether a task after a checkpoint has raised such an error. Checkpointers store an error as its ``repr``."""
     errors = [value for _, channel, value in saved.pending_writes or [] if channel == _ERROR]
     return any(isinstance(error, kind) or str(error).startswith(f"{kind.__name__}(") for error in errors)
+
+
+def with_first_write(command: "Command[Any]", graph: Graph, channel: str, value: object) -> "Command[Any]":
+    """Return a command that writes a value to a channel, and then applies the update that it had."""
+    writes = command._update_as_tuples()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    if isinstance(graph.channels[channel], LastValue) and channel in dict(writes):
+        # A channel without a reducer takes only one write, and the command's own would replace the value anyway.
+        return command
+    return replace(command, update=[(channel, value), *writes])
 
 
 def is_for_unknown_tool(answer: ToolMessage) -> bool:

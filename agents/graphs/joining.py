@@ -24,7 +24,12 @@ from langgraph.types import Command, Interrupt
 
 from countermand.agents.calls.approvals import addressed, decisions_in, is_approval, is_in_words
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.langgraph_internals import LENIENT_RESUME, names_interrupts, without_stale_answers
+from countermand.agents.calls.langgraph_internals import (
+    LENIENT_RESUME,
+    names_interrupts,
+    with_first_write,
+    without_stale_answers,
+)
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.transaction import logger
@@ -180,10 +185,9 @@ class Joining:
             return
         # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
         update = await self.thread.with_notices(fork.notices, caller)
-        command = self.input if isinstance(self.input, Command) else Command()
-        # A command has only one update, and the caller's own is not replaced.
-        if update and not command.update:
-            self.input = replace(command, update={"messages": update})
+        if update:
+            command = self.input if isinstance(self.input, Command) else Command()
+            self.input = with_first_write(command, self.thread.graph, "messages", update)
 
     async def _add_overlapping_spending(self, origin: Origin, caller: Caller) -> None:
         """Count what the runs have spent that overlapped with the thread's last run. Its stamp does not have that."""

@@ -123,6 +123,34 @@ def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, 
     assert ("keep(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
 
 
+def test_a_fork_with_an_update_of_its_own_is_told_too(sagas: Countermand) -> None:
+    model = Scripted(script=["keep:Rome"])
+    chat = chat_of(sagas, model=model)
+    chat.say("A city, please")
+    model.script = []
+
+    chat.agent.invoke(Command(update={"messages": ["But a small one"]}), chat.before(chat.messages[1]))
+
+    assert "keep(what='Rome')" in chat.notices
+    assert [message.text for message in chat.messages[1:]] == ["A city, please", "But a small one", "Done."]
+
+
+def test_an_update_of_messages_without_a_reducer_replaces_the_notice_too(sagas: Countermand) -> None:
+    class State(TypedDict):
+        messages: list[Any]
+
+    def node(state: State) -> None:
+        keep(state["messages"][-1].text)
+
+    builder: Any = StateGraph(State).add_node(node).add_edge(START, "node")
+    graph = sagas.wrap(builder.compile(InMemorySaver()))
+    graph.invoke({"messages": [HumanMessage("Rome")]}, THREAD)
+
+    graph.invoke(Command(update={"messages": [HumanMessage("Pisa")]}), graph.get_state(THREAD).parent_config)
+
+    assert held == ["Rome", "Pisa"]
+
+
 def test_by_default_a_fork_gets_the_results_of_the_same_calls_on_any_branch(sagas: Countermand) -> None:
     model = Scripted(script=["keep:Rome"])
     chat = chat_of(sagas, model=model)
