@@ -211,9 +211,23 @@ def _with_application_loop(declared: Declaration) -> Declaration:
 
     access = declared.access
     if access is not None:
-        read = on_application_loop(access.read)
-        access = replace(access, read=read, write=wrapped(access.write), delete=wrapped(access.delete))
-    return replace(declared, undo=wrapped(declared.undo), probe=wrapped(declared.probe), cost=cost, access=access)
+        access = replace(
+            access,
+            read=on_application_loop(access.read),
+            write=wrapped(access.write),
+            delete=wrapped(access.delete),
+            sets=wrapped(access.sets),
+        )
+
+    options = declared.options.copy()
+    trust = options.get("trust")
+    if trust and trust.owns:
+        owns: dict[str, Any] = {kind: on_application_loop(check) for kind, check in trust.owns.items()}
+        options["trust"] = replace(trust, owns=owns)
+
+    undo = wrapped(declared.undo)
+    probe = wrapped(declared.probe)
+    return replace(declared, undo=undo, probe=probe, cost=cost, access=access, options=options)
 
 
 def _as_tool(target: BaseTool | Function) -> BaseTool:

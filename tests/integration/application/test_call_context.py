@@ -2,6 +2,7 @@
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """An undo acts for the tenant of its call, or says that it can't."""
 
+import asyncio
 import logging
 from contextvars import ContextVar
 from datetime import timedelta
@@ -18,8 +19,10 @@ from countermand import (
     Principal,
     SagaRolledBack,
     SagaState,
+    Trust,
     compensable,
     irreversible,
+    restorable,
 )
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.toolset import bound
@@ -93,6 +96,32 @@ async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
                 raise LookupError(await compensable(undo=note)(note)())
 
     assert tenants == ["acme"] * 3
+
+
+async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Countermand) -> None:
+    loops: dict[str, asyncio.AbstractEventLoop] = {}
+    order = {"status": "open"}
+
+    async def owns(order_id: str) -> bool:
+        loops["owns"] = asyncio.get_running_loop()
+        return order_id == "A1"
+
+    async def sets() -> dict[str, str]:
+        loops["sets"] = asyncio.get_running_loop()
+        return {"status": "closed"}
+
+    def write(value: dict[str, str]) -> None:
+        order.update(value)
+
+    @restorable(read=lambda: {**order}, write=write, sets=sets, trust=Trust(owns={"order": owns}))
+    async def close_order(order_id: str) -> str:
+        order["status"] = "closed"
+        return order_id
+
+    async with sagas.transaction():
+        await close_order("A1")
+
+    assert loops == dict.fromkeys(["owns", "sets"], asyncio.get_running_loop())
 
 
 @pytest.mark.parametrize("name", ["seat_by_variable", "seat_by_config"])
