@@ -85,19 +85,21 @@ _STATE_LABELS = (
 
 
 def as_csv(report: SwarmReport) -> str:
-    """One row per line; amounts in minor units."""
+    """One row per line, or one for each currency of a line that has several; amounts in minor units."""
     out = io.StringIO()
     rows = csv.writer(out, lineterminator="\n")
     rows.writerow(_COLUMNS)
     for line in report.lines:
-        # Text is untrusted, and is escaped. Numbers remain numbers.
-        rows.writerow([csv_cell(value) if isinstance(value, str) else value for value in _csv_values(line)])
+        currencies = list(line.taken | line.returned) or [""]
+        for currency in currencies:
+            values = _csv_values(line, currency)
+            # Text is untrusted, and is escaped. Numbers remain numbers.
+            rows.writerow([csv_cell(value) if isinstance(value, str) else value for value in values])
     return out.getvalue()
 
 
-def _csv_values(line: ReportLine) -> list[object]:
-    """Return a line's values in the order of ``_COLUMNS``. A row has room for only one currency: the first."""
-    currency = next(iter(line.taken), "")
+def _csv_values(line: ReportLine, currency: str) -> list[object]:
+    """Return a line's values in the order of ``_COLUMNS``, with its amounts in one currency."""
     return [
         line.number,
         line.id,

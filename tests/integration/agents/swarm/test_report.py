@@ -82,6 +82,18 @@ def test_the_csv_has_a_row_per_line_and_no_formulas(report: SwarmReport) -> None
     assert rows[3]["text"] == "'=HYPERLINK(1)"
 
 
+def test_the_csv_has_a_row_for_each_currency_of_a_line() -> None:
+    mixed = line(1, SagaState.COMMITTED, taken={"usd": 500, "eur": 300}, returned={"eur": 100, "gbp": 50})
+
+    rows = csv.DictReader(io.StringIO(as_csv(summarize("b", [mixed], [], total=1))))
+
+    assert [(row["id"], row["taken"], row["returned"], row["currency"]) for row in rows] == [
+        ("l1", "500", "0", "usd"),
+        ("l1", "300", "100", "eur"),
+        ("l1", "0", "50", "gbp"),
+    ]
+
+
 class Page(HTMLParser):
     """What a browser would find."""
 
