@@ -43,7 +43,7 @@ from countermand.saga.execution.results import (
     result_for_undo,
     result_payload,
 )
-from countermand.saga.history.runs import Payloads, read_closed, read_left_out
+from countermand.saga.history.runs import Payloads, read_closed, read_closed_since, read_left_out
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
@@ -76,7 +76,6 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
     UndoConflict,
 )
-from countermand.saga.model.ids import execution_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
@@ -377,15 +376,14 @@ async def _check_not_restored(call: StepContext) -> None:
     and would undo effects that it has committed. Its record in the database shows that.
     """
     info = activity.info()
-    execution = execution_of(info.workflow_run_id or "")
-    is_own_workflow = info.workflow_id == call.saga_id and execution == call.execution
-    if not is_own_workflow:
+    if info.workflow_id != call.saga_id:
         # A revocation, a recovery or a workflow for residuals is meant to undo a saga that has closed.
         return
 
     client = activity.client()
+    reading = read_closed_since(client, call.saga_id, call.execution, info.workflow_run_id or "")
     try:
-        closed = await asyncio.wait_for(read_closed(client, call.saga_id, call.execution), _RECORD_WITHIN)
+        closed = await asyncio.wait_for(reading, _RECORD_WITHIN)
     except LogBehind as behind:
         # The database was restored too. It may have lost the record of any saga that began before its gap ended.
         saga = await client.get_workflow_handle(call.saga_id).describe()

@@ -366,6 +366,22 @@ async def read_closed(client: Client, saga_id: str, execution: str | None = None
     return await records.find(client, saga_id, execution) if records else None
 
 
+async def read_closed_since(client: Client, saga_id: str, execution: str, run_id: str) -> ClosedSaga | None:
+    """The record of an execution, if it has closed since one of its runs began. Raises as ``read_closed``.
+
+    An operator may reset a saga that has closed. That record is older than the new run, and says nothing about it.
+    """
+    closed = await read_closed(client, saga_id, execution)
+    is_first_run = execution_of(run_id) == execution
+    if closed is None or is_first_run:
+        return closed
+    async for event in client.get_workflow_handle(saga_id, run_id=run_id).fetch_history_events():
+        # A reset fails the workflow task at which the new run begins.
+        if event.workflow_task_failed_event_attributes.new_run_id == run_id:
+            return closed if event.event_time.ToDatetime(UTC) < closed.decided else None
+    return None
+
+
 async def why_gone(client: Client, saga_id: str) -> str | None:
     """Return why a saga has neither a history nor a record any more, or None if it never existed."""
     records = closed_sagas_of(client)

@@ -34,11 +34,12 @@ from countermand.saga.history.runs import (
     describe_workflow,
     inherited_options,
     read_closed,
+    read_closed_since,
     read_execution,
 )
 from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
-from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, execution_of, saga_id_of
+from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, saga_id_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaState
 from countermand.saga.model.types import ANONYMOUS, Frozen, SagaOptions, StepContext
@@ -334,7 +335,8 @@ async def behind_their_records(client: Client, *, limit: int = _CHECKED_SAGAS) -
     """Sagas that are open in Temporal although their record is closed, which only a restore of Temporal explains."""
 
     async def is_behind(run: WorkflowExecution) -> bool:
-        if await read_closed(client, run.id, execution_of(run.run_id)) is None:
+        execution = await read_execution(client, run.id, run.run_id)
+        if execution is None or await read_closed_since(client, run.id, execution, run.run_id) is None:
             return False
         # The saga may have closed since it was listed.
         now = await describe_workflow(client, run.id, run.run_id)
