@@ -300,7 +300,7 @@ def test_so_does_a_nested_block_with_a_key(sagas: Countermand, desk: Desk) -> No
         with suppress(ValueError), sagas.transaction(idempotency_key="hotel"):
             desk.book("hotel")
 
-    with pytest.raises(SagaRolledBack, match="one idempotency_key"):
+    with pytest.raises(ValueError, match="one idempotency_key"):
         sagas.wrap(chain(plan_trip)).invoke(GO)
 
     assert (desk.made, desk.booked) == (["flight"], [])

@@ -152,11 +152,15 @@ def test_half_of_a_background_job_is_not_committed(sagas: Countermand, desk: Des
 def test_an_agent_does_not_act_in_another_users_saga(sagas: Countermand, desk: Desk) -> None:
     agent = sagas.wrap(desk.agent("book:room"), principal=lambda _: Principal(user="bob"))
 
-    with ContextThreadPoolExecutor(1) as pool, sagas.transaction(principal=Principal(user="ada")):
-        desk.book("seat")
-        assert "another principal" in str(pool.submit(agent.invoke, GO).exception())
+    def book_as_ada() -> None:
+        with ContextThreadPoolExecutor(1) as pool, sagas.transaction(principal=Principal(user="ada")):
+            desk.book("seat")
+            pool.submit(agent.invoke, GO).exception()
 
-    assert desk.booked == ["seat"]
+    with pytest.raises(SagaRolledBack, match="another principal"):
+        book_as_ada()
+
+    assert (desk.made, desk.booked) == (["seat"], [])
 
 
 def test_a_job_that_outlives_its_tool_has_sagas_of_its_own(sagas: Countermand, desk: Desk) -> None:
