@@ -16,7 +16,7 @@ import httpx
 
 from tests.support.servers.third_party import OWNER
 
-EXAMPLES = Path(__file__).parents[4] / "examples" / "restorable"
+EXAMPLES = Path(__file__).parents[4] / "examples"
 
 State = dict[str, object]
 """Values by ``object/field``."""
@@ -28,17 +28,21 @@ class Site(Protocol):
     """A server, and the example whose tools call it.
 
     Attributes:
-        example: The name of that example's module.
+        folder: The folder of that example.
+        example: The name of the module with its tools.
+        failing_run: The script and arguments of a run that changes the objects named "example", and then fails.
         has_versions: Whether its undos are atomic.
         creates: The tools whose calls create an object.
     """
 
+    folder: Path
     example: str
+    failing_run: tuple[str, ...]
     has_versions: bool
     creates: frozenset[str]
 
-    def prepare(self, run: str) -> str:
-        """Create the objects of a run. Returns the argument by which tools find them."""
+    def prepare(self, run: str) -> None:
+        """Create the objects of a run."""
         ...
 
     def state(self, run: str) -> State: ...
@@ -54,15 +58,17 @@ class Site(Protocol):
 
 def example_of(site: Site) -> ModuleType:
     """Import a site's example, which reads the server's address from the environment."""
-    sys.path.insert(0, str(EXAMPLES))
+    sys.path.insert(0, str(site.folder))
     try:
         return importlib.import_module(site.example)
     finally:
-        sys.path.remove(str(EXAMPLES))
+        sys.path.remove(str(site.folder))
 
 
 class Gitea:
+    folder = EXAMPLES / "issue_tracker"
     example = "issue_tracker"
+    failing_run: tuple[str, ...] = ("triage.py", "Triage team/example", "--model", "script:wrong_number.yaml")
     has_versions = False
     creates = frozenset({"open_issue", "comment", "grant"})
 
@@ -74,7 +80,7 @@ class Gitea:
         response = self._api.request(method, path, json=body or None).raise_for_status()
         return response.content and response.json()
 
-    def prepare(self, run: str) -> str:
+    def prepare(self, run: str) -> None:
         for user in ("ada", "bob"):
             if self._api.get(f"users/{user}").is_error:
                 self._send("POST", "admin/users", username=user, email=f"{user}@example.com", password=f"{run}-Pa55!")
@@ -85,7 +91,6 @@ class Gitea:
         self._send("POST", f"{repo}/issues", title="first", body="text")
         self._send("POST", f"{repo}/issues", title="second")
         self._send("PUT", f"{repo}/collaborators/ada", permission="read")
-        return f"{OWNER}/{run}"
 
     def state(self, run: str) -> State:
         repo = f"repos/{OWNER}/{run}"
@@ -149,7 +154,9 @@ END:VCALENDAR
 
 
 class Radicale:
+    folder = EXAMPLES / "restorable"
     example = "team_calendar"
+    failing_run: tuple[str, ...] = ("team_calendar.py", "example")
     has_versions = True
     creates = frozenset({"create_event"})
     _UIDS = ("standup", "lunch", "review")
@@ -157,11 +164,10 @@ class Radicale:
     def __init__(self) -> None:
         self._api = httpx.Client(base_url=os.environ["CALDAV_URL"], timeout=60)
 
-    def prepare(self, run: str) -> str:
+    def prepare(self, run: str) -> None:
         self._api.request("MKCALENDAR", f"{run}/").raise_for_status()
         for uid in self._UIDS[:2]:
             self._api.put(f"{run}/{uid}.ics", content=_EVENT.format(uid=uid)).raise_for_status()
-        return run
 
     def state(self, run: str) -> State:
         state: State = {}

@@ -1,4 +1,4 @@
-"""``restorable`` on servers that we did not write, with the tools of ``examples/restorable``. The servers judge."""
+"""``restorable`` on servers that we did not write, with the tools of two examples. The servers judge."""
 
 import asyncio
 import runpy
@@ -19,7 +19,7 @@ from tests.support.own_graphs import settings_for
 from tests.support.servers.third_party import serve_gitea, serve_radicale
 from tests.system.tools.restorable import random_runs
 from tests.system.tools.restorable.random_runs import Event
-from tests.system.tools.restorable.sites import EXAMPLES, SITES, Site, State
+from tests.system.tools.restorable.sites import SITES, Site, State
 
 
 @pytest.fixture(scope="module", params=SITES)
@@ -40,10 +40,13 @@ def test_an_example_leaves_everything_as_it_was(
     server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site = SITES[server]()
-    monkeypatch.setattr(sys, "argv", [site.example, site.prepare("example")])
+    monkeypatch.chdir(site.folder)
+    monkeypatch.syspath_prepend(site.folder)
+    monkeypatch.setattr(sys, "argv", list(site.failing_run))
+    site.prepare("example")
     before = site.state("example")
 
-    runpy.run_path(str(EXAMPLES / f"{site.example}.py"), run_name="__main__")
+    runpy.run_path(site.failing_run[0], run_name="__main__")
 
     assert capsys.readouterr().out.startswith("compensated: ")
     assert site.state("example") == before

@@ -1,0 +1,139 @@
+"""Tools for the issues of a Gitea server, which GITEA_URL and GITEA_TOKEN name.
+
+An update is ``restorable``: it says how its object is read and written, and needs no undo. A creation is
+``compensable``: its undo deletes the new object, unless a person has changed that object since.
+"""
+
+import os
+from datetime import timedelta
+from http import HTTPStatus
+from typing import Any, Literal
+
+import httpx
+
+from countermand import Guarantees, compensable, read_only, restorable
+
+Json = dict[str, Any]
+
+api = httpx.Client(
+    base_url=f"{os.environ['GITEA_URL']}/api/v1/repos/",
+    headers={"Authorization": f"token {os.environ['GITEA_TOKEN']}"},
+    timeout=30,
+)
+
+# No proxy in front of this server holds a request back. Without this, a lost request is watched for five minutes.
+DIRECT = Guarantees(late_calls_within=timedelta(seconds=2))
+
+
+def get(path: str) -> Json | None:
+    """An object, or None if it does not exist."""
+    response = api.get(path)
+    return None if response.status_code == HTTPStatus.NOT_FOUND else response.raise_for_status().json()
+
+
+def send(method: str, path: str, **body: object) -> Json:
+    """Make a write, and return its answer."""
+    response = api.request(method, path, json=body).raise_for_status()
+    return response.json() if response.content else {}
+
+
+@read_only
+def list_issues(repo: str) -> dict[int, str]:
+    """The titles of a repository's open issues, by number."""
+    return {issue["number"]: issue["title"] for issue in api.get(f"{repo}/issues").raise_for_status().json()}
+
+
+def read_issue(repo: str, number: int) -> Json | None:
+    return get(f"{repo}/issues/{number}")
+
+
+def write_issue(repo: str, number: int, value: Json) -> None:
+    send("PATCH", f"{repo}/issues/{number}", **value)
+
+
+updates_issue = restorable(read=read_issue, write=write_issue, fields=["title", "body", "state"], guarantees=DIRECT)
+
+
+@updates_issue
+def edit_issue(repo: str, number: int, title: str | None = None, body: str | None = None) -> None:
+    """Change the title or the text of an issue."""
+    send("PATCH", f"{repo}/issues/{number}", title=title, body=body)
+
+
+@updates_issue
+def set_state(repo: str, number: int, state: Literal["open", "closed"]) -> None:
+    """Open or close an issue."""
+    send("PATCH", f"{repo}/issues/{number}", state=state)
+
+
+def read_labels(repo: str, number: int) -> Json | None:
+    """An issue's labels, in the form in which they are written."""
+    issue = read_issue(repo, number)
+    return issue and {"labels": [label["name"] for label in issue["labels"]]}
+
+
+def write_labels(repo: str, number: int, value: Json) -> None:
+    send("PUT", f"{repo}/issues/{number}/labels", **value)
+
+
+@restorable(read=read_labels, write=write_labels, guarantees=DIRECT)
+def set_labels(repo: str, number: int, labels: list[str]) -> None:
+    """Replace the labels of an issue."""
+    send("PUT", f"{repo}/issues/{number}/labels", labels=labels)
+
+
+def read_access(repo: str, user: str) -> Json | None:
+    """A collaborator's permission, or None if the user is none."""
+    collaborators = api.get(f"{repo}/collaborators").raise_for_status().json()
+    is_collaborator = any(each["login"] == user for each in collaborators)
+    return get(f"{repo}/collaborators/{user}/permission") if is_collaborator else None
+
+
+def write_access(repo: str, user: str, value: Json) -> None:
+    send("PUT", f"{repo}/collaborators/{user}", **value)
+
+
+def delete_access(repo: str, user: str) -> None:
+    send("DELETE", f"{repo}/collaborators/{user}")
+
+
+@restorable(read=read_access, write=write_access, delete=delete_access, fields=["permission"], guarantees=DIRECT)
+def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
+    """Let a user read or write a repository."""
+    send("PUT", f"{repo}/collaborators/{user}", permission=permission)
+
+
+def read_new_issue(repo: str, result: Json) -> Json | None:
+    return read_issue(repo, result["number"])
+
+
+def delete_issue(repo: str, result: Json) -> None:
+    send("DELETE", f"{repo}/issues/{result['number']}")
+
+
+@compensable(
+    undo=delete_issue,
+    read=read_new_issue,
+    fields=["title", "body", "state", "labels", "assignees", "comments"],
+    guarantees=DIRECT,
+)
+def open_issue(repo: str, title: str) -> Json:
+    """Open an issue."""
+    return {"number": send("POST", f"{repo}/issues", title=title)["number"]}
+
+
+def read_comment(repo: str, result: Json) -> Json | None:
+    return get(f"{repo}/issues/comments/{result['id']}")
+
+
+def delete_comment(repo: str, result: Json) -> None:
+    send("DELETE", f"{repo}/issues/comments/{result['id']}")
+
+
+@compensable(undo=delete_comment, read=read_comment, fields=["body"], guarantees=DIRECT)
+def comment(repo: str, number: int, body: str) -> Json:
+    """Comment on an issue."""
+    return {"id": send("POST", f"{repo}/issues/{number}/comments", body=body)["id"]}
+
+
+TOOLS = [list_issues, edit_issue, set_state, set_labels, grant, open_issue, comment]
