@@ -1,5 +1,5 @@
 # ruff: noqa: ANN401 - graphs and their states have no common type
-"""The application whose sagas are frozen. It stands for a user's code, which an upgrade of Countermand leaves as it is.
+"""The application whose sagas are frozen. It represents a user's code, which an upgrade of Countermand does not change.
 
 So it imports only public names, and its tools keep their names, parameters and results. Add tools if a release needs
 more, but if a test passes only after a change to these, the compatibility promise is broken.
