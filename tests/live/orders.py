@@ -1,4 +1,10 @@
-"""``make test-live``: orders by a real model. Whatever it does, the providers have the whole order or nothing."""
+"""``make test-live``: the demo's order by a real model. Whatever it does, the providers have all of it or nothing.
+
+For SmolLM3 on llama.cpp, convert ``HuggingFaceTB/SmolLM3-3B`` with ``convert_hf_to_gguf.py --outtype q8_0``, and run::
+
+    llama-server -m smollm3.gguf --jinja --chat-template-file tests/live/smollm3.jinja --temp 0 -c 12288 &
+    OPENAI_BASE_URL=http://127.0.0.1:8080/v1 COUNTERMAND_MODEL_TIMEOUT=1500 make test-live MODEL=openai:smollm3
+"""
 
 import os
 
@@ -6,8 +12,8 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
+from order_desk.agents import desk
 from order_desk.testing import DemoEnv
-from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
@@ -23,7 +29,7 @@ async def test_the_ledger_is_complete_or_empty(
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    turn = await saga_env.chat(model=model, graph=WHOLE_ORDERS).say(ORDER, confirmed=True)
+    turn = await saga_env.chat(model=model, graph=desk).say(ORDER, confirmed=True)
 
     for message in turn.messages:
         message.pretty_print()
