@@ -15,12 +15,13 @@ from pathlib import Path
 from statistics import median
 from time import perf_counter
 
+from keys import create_keys
 from sqlalchemy import create_engine
 
 from countermand import CountermandPlugin, Execution, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand.payloads.encryption import load_cipher
 from countermand.runtime.worker import build_worker
 from countermand.saga import AuditLog
-from countermand.saga.audit.keys import create_development_key
 from countermand.testing import SagaEnv
 from countermand.testing.servers import temporal_local
 from countermand.tools.sql import Database, Rows, sql_tool
@@ -105,8 +106,9 @@ async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[floa
         connection.exec_driver_sql("CREATE TABLE bench_stock (id int PRIMARY KEY, stock int CHECK (stock >= 0))")
         for no in range(CONCURRENCY):
             connection.exec_driver_sql(f"INSERT INTO bench_stock VALUES ({no}, 1000000)")  # noqa: S608 - a number
-    create_development_key(folder)
-    plugin = CountermandPlugin(Toolset(sell, ordinary, locking), audit=AuditLog.in_folder(folder))
+    create_keys(folder)
+    tools = Toolset(sell, ordinary, locking)
+    plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
         env = SagaEnv(client, "bench")
         await seconds_of(env, "sell")

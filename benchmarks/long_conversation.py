@@ -122,12 +122,7 @@ async def measure(settings: Settings, turns: int) -> dict[str, object]:
 
 async def on_embedded_servers(folder: Path, turns: int) -> dict[str, object]:
     async with use_servers(Settings(state_folder=folder)) as servers:
-        settings = Settings(
-            state_folder=folder,
-            temporal_host=servers.temporal_host,
-            redis_url=servers.redis_url,
-            accept_plain_payloads=True,
-        )
+        settings = Settings(state_folder=folder, temporal_host=servers.temporal_host, redis_url=servers.redis_url)
         return await measure(settings, turns)
 
 

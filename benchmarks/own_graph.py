@@ -1,8 +1,8 @@
 """A user's graph under Countermand, against the same graph on temporalio-langgraph, on DBOS, and bare.
 
 A run has the mix of real conversations: 1 write, 4 reads and 6 model calls, all instant. Countermand has a SQLite
-checkpointer and an audit log. The peers need no checkpointer, and have a hand-written saga. What each adds is measured
-against the bare graph with and without that checkpointer. All run in this process, in turns.
+checkpointer, an audit log and encryption. The peers need no checkpointer, and have a hand-written saga. What each adds
+is measured against the bare graph with and without that checkpointer. All run in this process, in turns.
 """
 
 import argparse
@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from keys import create_keys
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph_app import (
     BOOKINGS,
@@ -45,7 +46,6 @@ from temporalio.langgraph import LangGraphPlugin
 from temporalio.worker import Worker
 
 from countermand import Countermand, Settings, compensable, read_only
-from countermand.saga.audit.keys import create_development_key
 from countermand.testing import temporal_local
 from countermand.tools.langchain.saga_tool import SagaTool
 
@@ -174,13 +174,9 @@ async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict
 async def application(folder: Path, *tools: SagaTool) -> AsyncGenerator[tuple[Countermand, Settings]]:
     """An application with the defaults, on a Temporal server that its peers can share."""
     async with temporal_local() as client:
-        create_development_key(folder)
-        settings = Settings(
-            temporal_host=client.service_client.config.target_host,
-            namespace=client.namespace,
-            state_folder=folder,
-            accept_plain_payloads=True,
-        )
+        create_keys(folder)
+        host = client.service_client.config.target_host
+        settings = Settings(temporal_host=host, namespace=client.namespace, state_folder=folder)
         async with Countermand(*tools, settings=settings) as sagas:
             yield sagas, settings
 
@@ -189,7 +185,7 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
     async with application(folder) as (sagas, settings), AsyncExitStack() as stack:
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
-        client = await Client.connect(settings.temporal_host, namespace=settings.namespace)
+        client = await sagas.client()
         guarded = sagas.wrap(build(think, tools_node(compensable(undo=cancel)(book))).compile(checkpointer=saver))
 
         async def ours() -> object:

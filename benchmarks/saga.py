@@ -25,6 +25,7 @@ from statistics import median, quantiles
 from time import perf_counter
 
 from article import bench_pay, bench_provision, bench_route, plan, undo_ms, world_at
+from keys import create_keys
 from plain import ACTIVITIES, PlainArticle
 from pydantic import BaseModel
 from rivals.processes import interpreter, start_desk
@@ -34,13 +35,13 @@ from temporalio.plugin import SimplePlugin
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
+from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.servers import Ports, run_servers
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import AuditLog, PlannedSaga
-from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest
@@ -160,9 +161,9 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         )
         endpoints = servers.endpoints_of(settings, ports)
         await stack.enter_async_context(world_at(endpoints.world_url))
-        create_development_key(folder)
+        create_keys(folder)
         running = [
-            await _planned("saga", stack, endpoints, AuditLog.in_folder(folder)),
+            await _planned("saga", stack, endpoints, folder),
             await _plain("plain", stack, endpoints.temporal_host, endpoints.namespace),
         ]
         if others:
@@ -182,8 +183,9 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         yield running
 
 
-async def _planned(name: str, stack: AsyncExitStack, endpoints: Endpoints, audit: AuditLog) -> Contender:
-    plugin = CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route), audit=audit)
+async def _planned(name: str, stack: AsyncExitStack, endpoints: Endpoints, folder: Path) -> Contender:
+    tools = Toolset(bench_pay, bench_provision, bench_route)
+    plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
     await stack.enter_async_context(build_worker(client, task_queue=name))
 

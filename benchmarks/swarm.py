@@ -21,6 +21,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
 
+from keys import create_keys
 from langchain_core.callbacks import AsyncCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
@@ -39,13 +40,13 @@ from countermand.agents.serving.state import describe_graph
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
+from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import READY_PREFIX, Ports, Server, run_servers
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
-from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.model.toolset import bound
 from countermand.settings import Queues, Settings
@@ -92,7 +93,7 @@ class SlowModel(Interceptor):
 async def serve(address: str, world_url: str, folder: Path, model_ms: int, queues: Queues) -> None:
     """Run a worker until it is killed."""
     threads = open_checkpoints(Settings(state_folder=folder))
-    plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads)
+    plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads, cipher=load_cipher(folder))
     client = await Client.connect(
         address,
         namespace=Settings().namespace,
@@ -206,7 +207,7 @@ async def bench(workers: int, *, apart: bool = False, model_ms: int = 0) -> Asyn
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
-        create_development_key(folder)
+        create_keys(folder)
         ports, settings = Ports().with_free_ports(), Settings()
         endpoints = servers.endpoints_of(settings, ports)
         await stack.enter_async_context(
@@ -229,9 +230,8 @@ async def bench(workers: int, *, apart: bool = False, model_ms: int = 0) -> Asyn
         await stack.enter_async_context(run_servers(*serving))
         # The default quota is too small for the whole batch.
         await WorldUnderTest(endpoints.world_url).seed(cluster_quota=CLUSTER_QUOTA)
-        client = await Client.connect(
-            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(DEMO)]
-        )
+        plugin = CountermandPlugin(DEMO, cipher=load_cipher(folder))
+        client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
         yield Bench(client, serving)
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import quantiles
 from time import perf_counter
 
+from keys import create_keys
 from temporalio.client import Client
 
 from countermand import CountermandPlugin, Frozen, Pending, Plan, PlannedStep, SagaState, StepContext, compensable
@@ -27,10 +28,10 @@ from countermand.agents import Pack
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.serving.state import describe_graph
+from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import Ports, Server, run_servers
 from countermand.saga import PlannedSaga
-from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import bounded_gather
 from countermand.settings import Settings
 from order_desk.pack import DEMO
@@ -128,13 +129,11 @@ async def installation() -> AsyncGenerator[Installation]:
         ]
         await stack.enter_async_context(run_servers(*started))
         await servers.prepare_namespace(endpoints)
-        create_development_key(folder)
+        create_keys(folder)
         worker = servers.worker(settings, endpoints, folder)
-        worker.environment["COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"] = "true"
         await stack.enter_async_context(run_servers(worker))
-        client = await Client.connect(
-            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(PACK)]
-        )
+        plugin = CountermandPlugin(PACK, cipher=load_cipher(folder))
+        client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
         yield Installation(client, endpoints.task_queue, [*started, worker])
 
 

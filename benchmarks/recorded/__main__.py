@@ -16,10 +16,10 @@ import cyclopts
 import yaml
 from cyclopts.types import ExistingDirectory, ExistingFile
 
+from benchmarks.keys import create_keys
 from benchmarks.recorded import injections, retail
 from benchmarks.recorded.runs import read_runs
 from benchmarks.recorded.shop import Shop
-from countermand.saga.audit.keys import create_development_key
 from countermand.settings import Settings
 from countermand.testing import temporal_local
 
@@ -52,12 +52,10 @@ def main(
 
 async def _measure(folder: Path, database: Path, state: Path, only: str | None, every: int) -> dict[str, object]:
     figures: dict[str, object] = {}
-    create_development_key(state)
+    create_keys(state)
     async with temporal_local() as client:
         host = client.service_client.config.target_host
-        settings = Settings(
-            temporal_host=host, namespace=client.namespace, state_folder=state, accept_plain_payloads=True
-        )
+        settings = Settings(temporal_host=host, namespace=client.namespace, state_folder=state)
         if only != "agentdojo":
             solved = [run for run in read_runs(folder / "tau2-retail.jsonl") if run["reward"] == 1]
             figures["tau2"] = await retail.measure(solved[::every], Shop(database, state), settings, client)

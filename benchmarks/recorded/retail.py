@@ -5,6 +5,7 @@ import logging
 import multiprocessing
 import os
 import signal
+import sys
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -21,8 +22,10 @@ from benchmarks.recorded.shop import Rows, Shop
 from countermand import Countermand, Execution, Guarantees, Principal, SagaRolledBack, Trust, compensable, read_only
 from countermand.settings import Settings
 
-SIDES = PLAIN, GUARDED = "langgraph", "countermand"
-DEFAULTS, ALTERNATIVES = "countermand_defaults", "countermand_alternatives"
+PLAIN = "langgraph"
+DEFAULTS = "countermand_defaults"
+ALTERNATIVES = "countermand_alternatives"
+GUARDED = "countermand_on_error"
 SETTINGS = {
     PLAIN: "langgraph",
     GUARDED: "countermand, rollback=on_error",
@@ -31,9 +34,13 @@ SETTINGS = {
 }
 """The plays without a fault, and their names in the results."""
 
+SIDES = {PLAIN: "langgraph", DEFAULTS: "countermand, defaults", GUARDED: "countermand, a conversation as one saga"}
+"""The plays with a fault, and their names in the results."""
+
 FAULTS = ERROR, LOST, KILLED = "error", "lost_response", "killed"
 """A write fails in every attempt; its first response is lost; the process is killed after its effect."""
 
+_ENDS = ("complete", "untouched", "between_messages", "within_a_message")
 _PER_PROCESS = 48
 
 _TARGETS = {"order_id", "user_id"}
@@ -42,7 +49,10 @@ _TARGETS = {"order_id", "user_id"}
 
 @dataclass
 class Case:
-    """One play of a run, with a fault at one of its writes, counted from 0."""
+    """One play of a run, with a fault at one of its writes, counted from 0.
+
+    ``after_messages`` has the changed rows after each of the customer's messages.
+    """
 
     number: int
     run: Run
@@ -50,6 +60,7 @@ class Case:
     fault: str = ""
     at: int = -1
     written: int = 0
+    after_messages: list[Rows] = field(default_factory=list[Rows])
     reached: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -87,18 +98,22 @@ class Desk:
         if guarded:
             agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
-        # Without a fault, each message is a saga. The benchmark judges a whole task, so with one, that is the saga.
+        # By default, each message is a saga.
+        is_one_saga = case.side == GUARDED and bool(case.fault)
         try:
-            async with self.sagas.transaction(**terms) if guarded and case.fault else nullcontext():
+            async with self.sagas.transaction(**terms) if is_one_saga else nullcontext():
                 for text in model.said:
                     try:
                         # tau2 makes the calls of one message in order.
                         state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
                     except SagaRolledBack as error:
-                        if case.side not in {DEFAULTS, ALTERNATIVES}:
+                        # A refused call undoes only its message. An outage ends the conversation, on every side.
+                        is_outage = case.fault == ERROR and case.reached.is_set()
+                        if is_outage or case.side not in {DEFAULTS, ALTERNATIVES}:
                             raise
                         state = error.state
                     messages = state["messages"]
+                    case.after_messages.append(self._shop.changes(case.id))
         except (SagaRolledBack, ConnectionError):
             if not case.reached.is_set():
                 raise
@@ -163,42 +178,56 @@ class Desk:
 
 
 async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Client) -> dict[str, object]:
-    desk, gold = Desk(shop, settings), [_solution(shop, number, run) for number, run in enumerate(runs)]
-    solved, refused, cases = dict.fromkeys(SETTINGS.values(), 0), 0, list[Case]()
+    desk = Desk(shop, settings)
+    solved = dict.fromkeys(SETTINGS.values(), 0)
+    refused = 0
+    without_fault: dict[tuple[int, str], Case] = {}
+    with_fault: list[Case] = []
     async with desk.sagas:
         for number, run in enumerate(runs):
-            plain, guarded, *stricter = (Case(number, run, side) for side in SETTINGS)
-            failures = zip(await desk.play(plain), await desk.play(guarded), strict=True)
-            refused += sum(ours and not theirs for theirs, ours in failures)
-            for case in stricter:
-                await desk.play(case)
-            for case in (plain, guarded, *stricter):
-                solved[SETTINGS[case.side]] += shop.changes(case.id) == gold[number]
-            faulty = [
-                Case(number, run, side, fault, at) for side in SIDES for fault in FAULTS for at in range(plain.written)
-            ]
+            solution = _solution(shop, number, run)
+            failed_calls: dict[str, list[bool]] = {}
+            for side, name in SETTINGS.items():
+                case = without_fault[number, side] = Case(number, run, side)
+                failed_calls[side] = await desk.play(case)
+                solved[name] += shop.changes(case.id) == solution
+            both = zip(failed_calls[PLAIN], failed_calls[GUARDED], strict=True)
+            refused += sum(ours and not theirs for theirs, ours in both)
+
+            writes = range(without_fault[number, PLAIN].written)
+            faulty = [Case(number, run, side, fault, at) for side in SIDES for fault in FAULTS for at in writes]
             await asyncio.gather(*(_reach_fault(desk, case, finish=True) for case in faulty if case.fault != KILLED))
-            cases += faulty
-        await _kill_at_writes(shop, settings, [case for case in cases if case.fault == KILLED])
-        running = f"TaskQueue = '{desk.sagas.task_queue}' AND ExecutionStatus = 'Running'"
-        async with asyncio.timeout(900):
-            while (await client.count_workflows(running)).count:  # noqa: ASYNC110 - Temporal has no event for it
-                await asyncio.sleep(1)
-    ends = {
-        fault: {side: dict.fromkeys(("complete", "untouched", "half_finished"), 0) for side in SIDES}
-        for fault in FAULTS
-    }
-    for case in cases:
-        changes = shop.changes(case.id)
-        ends[case.fault][case.side][
-            "complete" if changes == gold[case.number] else "half_finished" if changes else "untouched"
-        ] += 1
+            with_fault += faulty
+            print(f"tau2: {number + 1} of {len(runs)} conversations", file=sys.stderr)
+        await _kill_at_writes(shop, settings, [case for case in with_fault if case.fault == KILLED])
+        await _until_sagas_have_ended(client, desk.sagas.task_queue)
+
+    ends = {fault: {name: dict.fromkeys(_ENDS, 0) for name in SIDES.values()} for fault in FAULTS}
+    for case in with_fault:
+        end = _end_of(shop.changes(case.id), without_fault[case.number, case.side].after_messages)
+        ends[case.fault][SIDES[case.side]][end] += 1
     return {
         "conversations": len(runs),
         "in_solved_state": solved,
         "correct_calls_refused": refused,
         "faults": ends,
     }
+
+
+async def _until_sagas_have_ended(client: Client, task_queue: str) -> None:
+    running = f"TaskQueue = '{task_queue}' AND ExecutionStatus = 'Running'"
+    async with asyncio.timeout(900):
+        while (await client.count_workflows(running)).count:  # noqa: ASYNC110 - Temporal has no event for it
+            await asyncio.sleep(1)
+
+
+def _end_of(changes: Rows, after_messages: list[Rows]) -> str:
+    """Where a fault has left a conversation, given the changes after each message of its play without a fault."""
+    if changes == after_messages[-1]:
+        return "complete"
+    if not changes:
+        return "untouched"
+    return "between_messages" if changes in after_messages else "within_a_message"
 
 
 def _solution(shop: Shop, number: int, run: Run) -> Rows:
