@@ -29,9 +29,11 @@ async def test_the_ledger_is_complete_or_empty(
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    turn = await saga_env.chat(model=model, graph=desk).say(ORDER, confirmed=True)
+    chat = saga_env.chat(model=model, graph=desk)
+    quoted = await chat.say(ORDER)
+    turn = await chat.say("Yes, I confirm the quote. Place the order.")
 
-    for message in turn.messages:
+    for message in (*quoted.messages, *turn.messages):
         message.pretty_print()
     print(f"\n{model}: {turn.ending}; {turn.usage.get(model)}")  # noqa: T201 - the report of the run
     assert model in turn.usage, f"the model never answered: {turn.text}"
