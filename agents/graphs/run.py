@@ -76,7 +76,7 @@ class Run:
 
         self._delivery = Delivery(transaction, own_thread, start, undoes=options.on_fork == "undo")
         if not owns and self._delivery.key not in {None, transaction.key}:
-            raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
+            transaction.stop(ValueError("a saga has one idempotency_key: pass it to the transaction() around this run"))
 
         # Calls are found by their run's name, so all runs of a turn share one. ``Joining`` renames a resumed run.
         name = served.name if served else uuid.uuid4().hex[:8]

@@ -304,3 +304,17 @@ def test_so_does_a_nested_block_with_a_key(sagas: Countermand, desk: Desk) -> No
         sagas.wrap(chain(plan_trip)).invoke(GO)
 
     assert (desk.made, desk.booked) == (["flight"], [])
+
+
+def test_so_does_a_run_with_a_key_in_a_block(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:hotel"))
+
+    def plan_trip() -> None:
+        desk.book("flight")
+        with suppress(ValueError):
+            agent.invoke(GO, {"configurable": {"idempotency_key": "hotel"}})
+
+    with pytest.raises(SagaRolledBack, match="one idempotency_key"), sagas.transaction():
+        plan_trip()
+
+    assert (desk.made, desk.booked) == (["flight"], [])
