@@ -42,28 +42,49 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - docs/guides/own-graph.md
-      - docs/guides/chat-servers.md
-      - docs/guides/served-graphs.md
-      - docs/guides/not-twice.md
-      - docs/guides/agent-server.md
-      - docs/guides/write-a-tool.md
       - docs/guides/restorable.md
       - docs/guides/take-back.md
+      - docs/guides/not-twice.md
+      - docs/guides/approvals.md
+      - docs/guides/replay.md
+      - docs/guides/deploy.md
+  - Guides to tools:
+      - docs/guides/write-a-tool.md
+      - docs/guides/mcp-tools.md
       - docs/guides/sql-tools.md
       - docs/guides/file-tools.md
       - docs/guides/real-providers.md
       - docs/guides/long-transactions.md
+      - docs/guides/scripts.md
+  - Guides to running agents:
+      - docs/guides/chat-servers.md
+      - docs/guides/agent-server.md
+      - docs/guides/served-graphs.md
+      - docs/guides/swarm.md
       - docs/guides/agents.md
       - docs/guides/python.md
-      - docs/guides/swarm.md
-      - docs/guides/replay.md
+      - docs/guides/temporal-workflows.md
       - docs/guides/web.md
+  - Guides to operations:
+      - docs/guides/compose.md
+      - docs/guides/kubernetes.md
       - docs/guides/access.md
-      - docs/guides/deploy.md
       - docs/guides/recovery.md
       - docs/guides/notifications.md
       - docs/guides/telemetry.md
       - docs/guides/upgrades.md
+      - docs/guides/backups.md
+  - Examples:
+      - examples/README.md
+      - examples/order_desk/README.md
+      - examples/retail_desk/README.md
+      - examples/issue_tracker/README.md
+      - examples/coding_agent/README.md
+      - examples/chat_server/README.md
+      - examples/supervisor/README.md
+      - examples/against_test_mode.md
+  - Errors: docs/errors.md
+  - Known limits: docs/limits.md
   - Concepts:
       - docs/concepts/architecture.md
       - docs/concepts/sagas.md
@@ -72,6 +93,7 @@ nav:
       - docs/concepts/context-cache.md
       - docs/concepts/audit.md
       - docs/concepts/security.md
+  - Evidence:
       - docs/concepts/evidence.md
       - docs/concepts/protocol.md
       - docs/concepts/rivals.md
@@ -79,7 +101,20 @@ nav:
       - docs/concepts/capacity.md
   - Reference:
       - docs/reference/install.md
+      - docs/reference/runs.md
+      - docs/reference/repeats.md
+      - docs/reference/tools.md
+      - docs/reference/tool-kits.md
+      - docs/reference/long-transactions.md
+      - docs/reference/revocation.md
+      - docs/reference/agents.md
+      - docs/reference/batches.md
+      - docs/reference/testing.md
+      - docs/reference/web.md
+      - docs/reference/deployment.md
+      - docs/reference/operations.md
       - docs/reference/api.md
       - docs/reference/cli.md
       - docs/reference/settings.md
+      - docs/compatibility.md
   - Project: [CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]
