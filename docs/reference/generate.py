@@ -26,6 +26,7 @@ OPAQUE = {
     "LedgerSummaryMiddleware",
     "SessionState",
     "Settings",
+    "Tool",
     "TurnMiddleware",
 }
 """Users only pass these on: their members are not public."""

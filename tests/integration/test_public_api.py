@@ -97,6 +97,7 @@ OPAQUE = {
     "LedgerSummaryMiddleware",
     "SagaTool",
     "Settings",
+    "Tool",
     "TurnMiddleware",
 }
 """Users only pass these on: their members are not public."""

@@ -14,22 +14,26 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
 from order_desk.agents import desk
 from order_desk.testing import DemoEnv
+from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]
+GRAPHS = {"four_agents": desk, "one_agent": WHOLE_ORDERS}
+"""The demo, and one agent with the same tools and policy, which a small model finds easier: it needs no handoffs."""
 
 
 @pytest.mark.parametrize("failing", [None, "dns.register"], ids=["order", "failing order"])
+@pytest.mark.parametrize("graph", GRAPHS)
 async def test_the_ledger_is_complete_or_empty(
-    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, failing: str | None
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, graph: str, failing: str | None
 ) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     model = os.environ["COUNTERMAND_MODEL"]
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    chat = saga_env.chat(model=model, graph=desk)
+    chat = saga_env.chat(model=model, graph=GRAPHS[graph])
     quoted = await chat.say(ORDER)
     turn = await chat.say("Yes, I confirm the quote. Place the order.")
 

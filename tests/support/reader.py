@@ -72,7 +72,7 @@ class Reader:
             await self._run(command)
 
     async def _export(self, command: Command) -> None:
-        process = await self._start(f"{command.line} && {_PRINT_VARIABLES}")
+        process = await self._start(f"{command.line}\n{_PRINT_VARIABLES}")
         out, err = await process.communicate()
         assert process.returncode == 0, f"$ {command.line}\n{err.decode()}"
         self.variables = json.loads(out)
