@@ -5,12 +5,14 @@ else the only one at the top level of the imported modules. Every process that r
 was made for one request is neither, so its undo, which may hold that user's account, never gets another user's call.
 """
 
+import inspect
 import logging
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import cast
 
+from langchain.agents.middleware import AgentMiddleware
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
@@ -150,10 +152,10 @@ def tools_in(graph: Graph) -> dict[str, AnyTool]:
 
 
 def _search_modules() -> _Search:
-    """Find the declared tools at the top level of all imported modules, also within toolsets and graphs."""
+    """Find the declared tools at the top level of all imported modules, also in toolsets, middleware and graphs."""
     began = time.monotonic()
     counts = {name: namesakes.count(name) for name in namesakes.names()}
-    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, ToolNode, Pregel)))
+    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, AgentMiddleware, ToolNode, Pregel)))
     imported_files = {holder.file for holder in holders if holder.file and not holder.is_main}
 
     tools: list[AnyTool] = []
@@ -174,6 +176,8 @@ def _tools_of(value: object) -> Iterator[AnyTool]:
             yield from (each.tool for each in (definition, *definition.script_tools))
         case Toolset():
             yield from value.values()
+        case AgentMiddleware():
+            yield from _tools_of_middleware(cast("object", value))
         case ToolNode():
             for tool in value.tools_by_name.values():
                 yield from _tools_of(tool)
@@ -182,6 +186,15 @@ def _tools_of(value: object) -> Iterator[AnyTool]:
                 yield from _tools_of(node.bound)
         case _:
             pass
+
+
+def _tools_of_middleware(middleware: object) -> Iterator[AnyTool]:
+    """The declared tools that a middleware gives to its agent."""
+    # The search runs no code of the modules, so ``tools`` is skipped if it is a property.
+    tools: object = inspect.getattr_static(middleware, "tools", ())
+    if isinstance(tools, list | tuple):
+        for tool in cast("Iterable[object]", tools):
+            yield from _tools_of(tool)
 
 
 def _unambiguous(tools: Iterable[AnyTool]) -> dict[str, AnyTool]:

@@ -12,7 +12,6 @@ from deepagents.middleware import FilesystemMiddleware
 
 from countermand import Countermand, Principal, SagaReport, SagaRolledBack
 from countermand.testing import load_model
-from countermand.tools import SagaTool
 from countermand.tools.files import undoable
 
 WORKSPACE = Path(__file__).parent / "workspace"
@@ -22,8 +21,6 @@ backend = FilesystemBackend(root_dir=WORKSPACE, virtual_mode=True)
 files = undoable(FilesystemMiddleware(backend=backend))
 
 sagas = Countermand(name="coding-agent")
-# undo.py builds no agent, but needs the undos of these tools too.
-sagas.add(*(tool for tool in files.tools if isinstance(tool, SagaTool)))
 
 
 def tests_pass(_state: object, _report: SagaReport) -> bool:

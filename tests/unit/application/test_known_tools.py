@@ -7,6 +7,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 import pytest
+from langchain.agents.middleware import AgentMiddleware
 from langgraph.prebuilt import ToolNode
 from typing_extensions import override
 
@@ -63,11 +64,18 @@ def agent_with(tool: SagaTool) -> Any:
     return chain(ToolNode([tool]))
 
 
+def middleware_with(tool: SagaTool) -> object:
+    middleware = AgentMiddleware[Any, Any]()
+    middleware.tools = [tool]
+    return middleware
+
+
 PLACES: dict[str, Callable[[SagaTool], object]] = {
     "variable": lambda tool: tool,
     "list": lambda tool: [print, tool],
     "tuple": lambda tool: (tool,),
     "toolset": Toolset,
+    "middleware": middleware_with,
     "graph": agent_with,
     "subgraph": lambda tool: chain(agent_with(tool)),
 }
