@@ -27,7 +27,7 @@ from langgraph.errors import GraphDrained
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.closing import finish
-from countermand.agents.calls.langgraph_internals import awaited_nodes, is_pause
+from countermand.agents.calls.langgraph_internals import awaited_nodes, configured, is_pause
 from countermand.agents.calls.positions import Level
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Finished, Served, TransactionOptions, logger
@@ -70,8 +70,8 @@ class Run:
         self._thread = None if is_dry_run else Thread.of(start.graph, start.config)
         # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
         own_thread = None if served else self._thread
-        if own_thread and not transaction.thread_id:
-            transaction.thread_id = own_thread.id
+        if not (served or is_dry_run or transaction.thread_id):
+            transaction.thread_id = own_thread.id if own_thread else _named_thread(start)
         transaction.graph_tools.use(start.graph)
 
         self._delivery = Delivery(transaction, own_thread, start, undoes=options.on_fork == "undo")
@@ -362,3 +362,9 @@ class Run:
             # The engine has its checkpoints once it has connected.
             await transaction.engine.client()
             await self._recorder.save(transaction.engine.checkpoints, transaction.remote.id)
+
+
+def _named_thread(start: Start) -> str:
+    """The ``thread_id`` of a run without a checkpointer, by which its saga can still be chosen; or else ""."""
+    thread_id = configured(start.graph, start.config, "thread_id")
+    return "" if thread_id is None else str(thread_id)

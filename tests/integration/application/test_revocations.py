@@ -244,6 +244,16 @@ def test_files_are_previewed(team: Team, tmp_path: Path, monkeypatch: pytest.Mon
     assert [file.name for file in root.iterdir()] == ["b.txt"]
 
 
+def test_runs_without_a_checkpointer_are_chosen_by_their_thread(team: Team) -> None:
+    for thread, what in (("ours", "seat"), ("other", "table")):
+        agent = team.sagas.wrap(team.desk.agent(f"book:{what}"), principal=Principal(user=team.user))
+        agent.invoke(GO, {"configurable": {"thread_id": thread}})
+
+    team.confirm(team.preview(thread="ours", last=True))
+
+    assert team.desk.booked == ["table"]
+
+
 def test_turns_of_a_thread_are_chosen_and_the_thread_learns_of_it(team: Team) -> None:
     checkpointer = InMemorySaver()
 
