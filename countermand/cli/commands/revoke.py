@@ -11,6 +11,7 @@ The command has three forms:
 import asyncio
 import getpass
 import json
+import re
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
-from pydantic import ValidationError
+from pydantic import JsonValue, ValidationError
 from rich.console import Console
 from temporalio.client import Client
 
@@ -62,6 +63,11 @@ _SHOWN_UNDOS = 10
 
 _PROGRESS_EVERY = 5.0
 """Seconds between two lines of progress."""
+
+_JSON_TEXT = re.compile(r'[\[{][\s\[{]*"')
+"""The beginning of a JSON object, or of an array of objects or texts."""
+
+_STRING_OR_SEPARATOR = re.compile(r'(?P<string>"(?:\\.|[^"\\])*"?)|\s*(?P<separator>[,:])\s*')
 
 _STYLES = {Prospect.CONFLICT: "yellow", Prospect.UNAVAILABLE: "red", Prospect.IRREVERSIBLE: "yellow"}
 
@@ -313,10 +319,16 @@ def _show_saga(saga: SagaPreview, console: Console) -> None:
                 text = str(value)
             else:
                 # The undo would replace the value that the saga wrote by the value from before.
-                written = json.dumps(value.ours, ensure_ascii=False)
-                restored = json.dumps(value.old, ensure_ascii=False)
-                text = f"{value.name or 'value'}: {written} → {restored}"
+                text = f"{value.name or 'value'}: {_as_text(value.ours)} → {_as_text(value.old)}"
             console.print(f"       {one_line(text)}", style="dim", soft_wrap=True)
+
+
+def _as_text(value: JsonValue) -> str:
+    """Write a value as JSON. A text that is JSON already, as from a column of that type, only gets uniform spaces."""
+    if not (isinstance(value, str) and _JSON_TEXT.match(value)):
+        return json.dumps(value, ensure_ascii=False)
+    # A long value has been cut, so it can't be parsed.
+    return _STRING_OR_SEPARATOR.sub(lambda found: found["string"] or f"{found['separator']} ", value)
 
 
 async def _export(client: Client, found: Revocation, csv: Path | None, *, as_json: bool) -> None:
