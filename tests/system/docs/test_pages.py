@@ -67,6 +67,31 @@ async def test_check_runs_no_tool_unless_somebody_has_agreed(page: Path, reader:
     assert not await asyncio.to_thread((reader.folder / "agency.db").exists)
 
 
+ONE_BOOKING = """
+from countermand import Countermand, Principal, compensable
+
+@compensable(undo=lambda: None)
+def book() -> None:
+    'Book.'
+
+sagas = Countermand(book, name="desk")
+if __name__ == "__main__":
+    with sagas.transaction(principal=Principal(user="ada")):
+        book()
+"""
+
+
+# The embedded servers, which ``full`` would use, have a worker of their own.
+@pytest.mark.parametrize("full", [False])
+@pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
+async def test_a_revocation_without_a_worker_says_how_to_start_one(reader: Reader) -> None:
+    reader.save("desk.py", ONE_BOOKING)
+    await reader.type(Command("python desk.py", shown=""))
+    await reader.type(Command("export COUNTERMAND_TOOLS=desk:sagas", shown=""))
+
+    await reader.type(Command("countermand saga revoke --user ada --last --yes &", shown="…'countermand worker …"))
+
+
 @pytest.mark.full_only(like="test_the_commands_print_what_the_page_shows")
 @pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
 async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:

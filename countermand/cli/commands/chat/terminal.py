@@ -393,7 +393,7 @@ class Terminal:
             return say
         # After an approval, don't send the message again: a turn that was rolled back meanwhile would run twice.
         if self._ticket is None:
-            hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
+            hint = f"No worker has responded on task queue {self._talk.task_queue} yet: start 'countermand worker'."
             self._ticket = await with_hint(self._console, hint, self._talk.say(say))
         return self._ticket
 
