@@ -10,6 +10,7 @@ from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.model.errors import CountermandError as CountermandError
 from countermand.saga.model.errors import IdempotencyError as IdempotencyError
 from countermand.saga.model.errors import IncompatibleRelease as IncompatibleRelease
+from countermand.saga.model.errors import NothingToResume as NothingToResume
 from countermand.saga.model.errors import Overloaded as Overloaded
 from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack

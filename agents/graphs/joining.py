@@ -26,6 +26,7 @@ from countermand.agents.calls.approvals import addressed, decisions_in, is_appro
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.langgraph_internals import (
     LENIENT_RESUME,
+    configured,
     names_interrupts,
     with_first_write,
     without_stale_answers,
@@ -44,7 +45,7 @@ from countermand.agents.graphs.releases import ask_for_changed_tools, check_rele
 from countermand.agents.graphs.tasks import Renumbering, TaskWatcher
 from countermand.agents.graphs.threads import REMEMBERED, STAMP, Origin, Stamp, Thread, without_repeats
 from countermand.saga.driven.messages import Pause
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, NothingToResume
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import JsonObject
@@ -88,9 +89,31 @@ class Joining:
         return self._transaction.remote.started or self.marks.has_sagas
 
     async def read_origin(self, caller: Caller) -> Origin | None:
-        """Read where the run starts from; None for a thread that no wrapped graph has run on."""
+        """Read where the run starts from; None for a thread that no wrapped graph has run on.
+
+        Raises:
+            NothingToResume: The input is an answer, and there is no checkpoint to resume.
+        """
         await self.marks.run_begins(caller)
-        return await self.thread.origin(caller)
+        origin = await self.thread.origin(caller)
+        is_answer = isinstance(self.input, Command) and self.input.resume is not None
+        if is_answer and not await self._has_checkpoint(caller):
+            # LangGraph would start a new run without input, whose first question could even get this answer.
+            raise NothingToResume(
+                f"the thread {self.thread.id!r} has no checkpoint to resume, so the answer was not used: check the "
+                "config's ids, and use a checkpointer that outlasts a restart and that all processes share"
+            )
+        return origin
+
+    async def _has_checkpoint(self, caller: Caller) -> bool:
+        """Whether the run starts from a checkpoint. Call this once the thread's origin has been read."""
+        thread = self.thread
+        if thread.start is not None:
+            return True
+        # The run may name a checkpoint of a subgraph, which ``origin`` does not find.
+        names_subgraph = bool(configured(thread.graph, self.config, "checkpoint_ns"))
+        head = replace(thread, checkpoint_id=None)
+        return names_subgraph and await head.read(head.config, caller) is not None
 
     async def join(self, origin: Origin | None, caller: Caller) -> None:
         """Continue or end the saga of the thread's checkpoint, and give the transaction what the thread knows.
@@ -138,8 +161,8 @@ class Joining:
             await self.thread.set_interrupts(task_id, listed, caller)
 
     def _configure(self, added: dict[str, object]) -> None:
-        configured: RunnableConfig = {"configurable": self.config.get("configurable", {}) | added}
-        self.config = self.config | configured
+        settings: RunnableConfig = {"configurable": self.config.get("configurable", {}) | added}
+        self.config = self.config | settings
 
     # The thread's other branches.
 

@@ -17,7 +17,7 @@ from langgraph.types import Command
 from pydantic import BaseModel
 from tickets import charge_card, hold_seat
 
-from countermand import Countermand, IdempotencyError, Policy, Principal, SagaState
+from countermand import Countermand, IdempotencyError, NothingToResume, Policy, Principal, SagaState
 from countermand.testing import load_model
 
 USERS_BY_TOKEN = {"demo-token": "ada"}
@@ -102,11 +102,6 @@ class Chat:
         self._customer = customer
         self._thread_id = f"{customer.name}:{thread}"
 
-    async def exists(self) -> bool:
-        """Whether the thread has had a message."""
-        snapshot = await self._agent.aget_state({"configurable": {"thread_id": self._thread_id}})
-        return bool(snapshot.values)
-
     async def run(self, given: object, idempotency_key: str | None = None) -> Reply:
         """Start or resume a run, and wait until it ends or pauses."""
         config: RunnableConfig = {"configurable": {"thread_id": self._thread_id, "idempotency_key": idempotency_key}}
@@ -134,8 +129,8 @@ async def send_message(
 async def decide(
     approval_id: Annotated[str, Path(pattern="^[0-9a-f]{32}$")], decision: Decision, chat: Annotated[Chat, Depends()]
 ) -> Reply:
-    # On an empty thread, LangGraph would take the answer for the start of a new run.
-    if not await chat.exists():
-        raise HTTPException(404)
     # The answer names its approval. Without the id, an answer that is sent twice could approve the next call too.
-    return await chat.run(Command(resume={approval_id: {"decisions": [{"type": decision.type}]}}))
+    try:
+        return await chat.run(Command(resume={approval_id: {"decisions": [{"type": decision.type}]}}))
+    except NothingToResume as error:
+        raise HTTPException(404) from error

@@ -14,6 +14,7 @@
     ├── IdempotencyError             use a new key for a new request; nothing was done
     ├── ToolMissing                  load the pack of a tool that a graph or a history names
     ├── IncompatibleRelease          resume the run on a release that has its nodes and tools; nothing was done
+    ├── NothingToResume              check the thread's id and its checkpointer; nothing was done
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── Overloaded                   try again later, or in another process; nothing was done
     ├── SagaFailed                   final: the saga can only be rolled back now
@@ -206,6 +207,21 @@ class IncompatibleRelease(CountermandError, RuntimeError):
             agent.invoke({"messages": ["A flight to Oslo"]})
         except IncompatibleRelease as error:
             print(error)  # names the missing node or tool
+    """
+
+
+class NothingToResume(CountermandError, RuntimeError):
+    """An answer was sent to a thread that has no checkpoint, so no run there can have asked for it.
+
+    Nothing was done. The thread's id may be wrong, or a restart has emptied an ``InMemorySaver``. Like
+    ``IncompatibleRelease``, it is a ``RuntimeError`` too, so that LangGraph's server shows its text.
+
+    Example::
+
+        try:
+            agent.invoke(Command(resume="yes"), {"configurable": {"thread_id": "unknown"}})
+        except NothingToResume:
+            print("This question is no longer open.")
     """
 
 

@@ -15,8 +15,8 @@ ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
         Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin Execution Failed Frozen Guarantees
-        IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring Overloaded
-        PartlyDone
+        IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring
+        NothingToResume Overloaded PartlyDone
         Pending Plan
         PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Selection Settings StepContext
         Team ToolRefused

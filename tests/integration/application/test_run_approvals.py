@@ -1,6 +1,7 @@
 """Approvals are interrupts, and requests in the inbox."""
 
 import asyncio
+import uuid
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +18,7 @@ from countermand import (
     Cost,
     Countermand,
     Money,
+    NothingToResume,
     Policy,
     Principal,
     SagaRolledBack,
@@ -58,6 +60,45 @@ def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, boo
 
     assert desk.booked == booked
     assert booked or "too expensive" in messages[-2].text
+
+
+@pytest.mark.parametrize("resume", ["yes", False, {"0" * 32: {"decisions": [{"type": "approve"}]}}])
+@pytest.mark.parametrize("settings", [{}, {"checkpoint_id": "lost"}, {"checkpoint_id": "lost", "checkpoint_ns": "a:1"}])
+def test_an_answer_to_an_empty_thread_starts_no_run(sagas: Countermand, resume: object, settings: Any) -> None:
+    desk = Desk()
+
+    def book(_state: object) -> None:
+        desk.book("seat")
+
+    agent = sagas.wrap(chain(book, checkpointer=InMemorySaver()))
+    config: Any = {"configurable": {"thread_id": "empty", **settings}}
+
+    with pytest.raises(NothingToResume, match="'empty'"):
+        agent.invoke(Command(resume=resume), config)
+
+    assert desk.made == []
+    assert agent.get_state({"configurable": {"thread_id": "empty"}}).values == {}
+
+
+async def test_an_answer_to_an_empty_thread_does_not_use_up_its_key(sagas: Countermand) -> None:
+    desk = Desk()
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
+    config: Any = {"configurable": {"thread_id": "empty", "idempotency_key": uuid.uuid4().hex}}
+    with pytest.raises(NothingToResume):
+        await agent.ainvoke(_decide("approve"), config)
+
+    await agent.ainvoke(GO, config)
+
+    assert desk.booked == ["seat"]
+
+
+def test_a_command_without_an_answer_may_begin_a_thread(sagas: Countermand) -> None:
+    desk = Desk()
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
+
+    agent.invoke(Command(update=GO), THREAD)
+
+    assert desk.booked == ["seat"]
 
 
 def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
