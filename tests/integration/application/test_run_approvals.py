@@ -92,6 +92,21 @@ async def test_an_answer_to_an_empty_thread_does_not_use_up_its_key(sagas: Count
     assert desk.booked == ["seat"]
 
 
+def test_an_answer_may_name_the_checkpoint_of_a_subgraph(sagas: Countermand) -> None:
+    answers: list[str] = []
+
+    def ask(_state: object) -> None:
+        answers.append(interrupt("Window or aisle?"))
+
+    agent = sagas.wrap(chain(chain(ask), checkpointer=InMemorySaver()))
+    agent.invoke(GO, THREAD)
+    (paused,) = agent.get_state(THREAD, subgraphs=True).tasks
+
+    agent.invoke(Command(resume="aisle"), paused.state.config)
+
+    assert answers == ["aisle"]
+
+
 def test_a_command_without_an_answer_may_begin_a_thread(sagas: Countermand) -> None:
     desk = Desk()
     agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
