@@ -5,6 +5,7 @@ from countermand.agents.team.team import Team as Team
 from countermand.application.block import TransactionBlock as TransactionBlock
 from countermand.application.client import Countermand as Countermand
 from countermand.application.conversation import Conversation as Conversation
+from countermand.payloads.encryption import EncryptionError as EncryptionError
 from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.model.errors import CountermandError as CountermandError
@@ -43,6 +44,7 @@ from countermand.saga.model.usage import ModelBudgets as ModelBudgets
 from countermand.saga.revocation.selection import Selection as Selection
 from countermand.saga.transaction import transaction as transaction
 from countermand.settings import Settings as Settings
+from countermand.settings import SettingsInvalid as SettingsInvalid
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only

@@ -25,4 +25,5 @@ from countermand.saga.model.usage import Used as Used
 from countermand.saga.planned import PlannedSaga as PlannedSaga
 from countermand.saga.policy.calls import Verdict as Verdict
 from countermand.saga.policy.limits import SessionState as SessionState
+from countermand.saga.recovery.sagas import SagaNotFound as SagaNotFound
 from countermand.saga.transaction import Saga as Saga

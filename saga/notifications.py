@@ -21,7 +21,7 @@ from typing_extensions import override
 from countermand._imports import needs_extra
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import NOTIFY
-from countermand.saga.model.in_workflow import recorded_answer
+from countermand.saga.model.in_workflow import recorded_answer, workflow_logger
 from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.retries import RETRY_ACTIVITY, SEND, Retry
 from countermand.saga.model.types import Frozen, Text
@@ -43,7 +43,7 @@ class Notification(Frozen):
 
 async def notify(notification: Notification, *, once_per: str) -> None:
     """Log a notification from a workflow, and have it sent unless one of its kind was sent for ``once_per``."""
-    log = workflow.logger.info if notification.kind == "approval" else workflow.logger.warning
+    log = workflow_logger.info if notification.kind == "approval" else workflow_logger.warning
     log("%s: %s", notification.title, notification.body)
     workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
     # The answer is recorded, because a replay may run on a worker that has other receivers, or none.

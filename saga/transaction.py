@@ -15,6 +15,7 @@ from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
+from countermand.saga.model.in_workflow import workflow_logger
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.tool import ArgsT, Declared, ResultT
@@ -188,7 +189,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
             return
         # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
         # continue as new.
-        workflow.logger.exception("the saga is rolled back because of a bug")
+        workflow_logger.exception("saga %s is rolled back because of a bug", saga.id)
         await _roll_back(saga, _cause_of_unexpected(saga, error), error)
 
 

@@ -42,9 +42,9 @@ from json import JSONDecodeError
 from typing import Any, cast
 
 from pydantic import ValidationError
-from temporalio import activity
 from temporalio.exceptions import TemporalError
 
+from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     CountermandError,
@@ -230,7 +230,7 @@ def _with_advice(text: str, advice: str) -> str:
         line = f"{line[:room]} …"
     if line != text.strip():
         # The report will lack a part of the text.
-        activity.logger.warning("the full error of the provider: %s", masked_for_log(text))
+        log_for_saga(f"the full error of the provider: {text}")
     return f"{line.rstrip('.: ')}. {advice}"
 
 

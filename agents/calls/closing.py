@@ -22,17 +22,17 @@ The coroutines run on the engine's loop.
 from dataclasses import replace
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.entries import Entry, without_alternative
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.repeats import FirstOutcome, report_of_run
 from countermand.agents.calls.transaction import Finished, Transaction, logger
-from countermand.saga.model.errors import CountermandError, PolicyRefused, SagaFailed, TemporalUnreachable, ToolRefused
+from countermand.saga.model.errors import CountermandError, SagaFailed, TemporalUnreachable, ToolRefused
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.limits import check_complete
+from countermand.saga.policy.limits import why_incomplete
 
 KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
 
@@ -192,8 +192,7 @@ async def _describe_outcome(transaction: Transaction, report: SagaReport | None,
         return Finished(failure)
 
     if report.state is SagaState.COMMITTED:
-        for refusal in transaction.memo.refusals():
-            logger.warning("saga %s committed without a call that was refused: %s", report.id, masked_for_log(refusal))
+        _log_missing_calls(transaction.memo, report.id)
         return Finished(failure, report)
 
     has_only_flaw = False
@@ -201,6 +200,15 @@ async def _describe_outcome(transaction: Transaction, report: SagaReport | None,
         # Something else may have stopped the saga just before our request arrived. Its cause is then not ours.
         has_only_flaw = report.cause is not None and report.cause.message == cause.message
     return Finished(failure, report, await notice_of(transaction.engine, report), has_only_flaw)
+
+
+def _log_missing_calls(memo: CallMemo, saga_id: str) -> None:
+    """Warn of the refusals with which a saga has committed. Nothing is missing if an alternative has replaced one."""
+    for call in without_alternative(memo.entries):
+        if call.refusal:
+            logger.warning(
+                "saga %s committed without a call that was refused: %s", saga_id, masked_for_log(call.refusal)
+            )
 
 
 async def _inform_threads(transaction: Transaction, finished: Finished, caller: Caller) -> None:
@@ -265,8 +273,10 @@ def _cause_of(error: Exception) -> Cause:
     """Why a run that has raised this error is rolled back."""
     if isinstance(error, SagaFailed):
         return error.cause
-    kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
-    return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
+    if isinstance(error, ToolRefused):
+        # Without the error's class, this reads like a refusal that a graph has left unresolved.
+        return Cause(kind=CauseKind.ABORTED, message=masked_for_log(as_one_line(error)) or "a call was refused")
+    return Cause(kind=CauseKind.ERROR, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
 
 
 def _find_flaw(transaction: Transaction) -> Cause | None:
@@ -348,8 +358,4 @@ def _why_incomplete(transaction: Transaction) -> Cause | None:
     """
     if transaction.remote.started:
         return None
-    try:
-        check_complete(transaction.options.policy or Policy(), transaction.carried.tools)
-    except PolicyRefused as refusal:
-        return Cause(kind=CauseKind.POLICY, message=str(refusal))
-    return None
+    return why_incomplete(transaction.options.policy or Policy(), transaction.carried.tools)

@@ -510,8 +510,15 @@ class Transaction:
 
     def check_principal(self, principal: Principal) -> None:
         """Fail the transaction, and raise ``CountermandError``, if the saga runs for someone else."""
-        if principal != self.remote.start.principal:
-            self.stop(CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}"))
+        if principal == self.remote.start.principal:
+            return
+        problem = f"saga {self.remote.id} belongs to another principal than {principal}"
+        if self.served is not None:
+            problem += (
+                ": a served graph acts for the conversation's user, so give its context a field user_id, and wrap "
+                "the graph with principal=lambda run: Principal(user=run.context.user_id)"
+            )
+        self.stop(CountermandError(problem))
 
     @property
     def needs_saga(self) -> bool:

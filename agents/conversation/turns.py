@@ -49,7 +49,7 @@ from countermand.agents.turn.served import ServedGraph
 from countermand.cache.values import Context, ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import if_found, read_start_input
-from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted
+from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, workflow_logger
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
@@ -148,7 +148,7 @@ class SessionTurn:
             return await handle
         except ChildWorkflowError as error:
             # The turn was terminated. Recovery undoes its saga, and the conversation continues without the turn.
-            workflow.logger.warning("turn %s ended without an answer: %s", turn_id, error)
+            workflow_logger.warning("turn %s ended without an answer: %s", turn_id, error)
             return None
 
     async def _cancel_turn(self, request: TurnRequest) -> None:

@@ -249,7 +249,7 @@ class Countermand:
 
         Raises:
             TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
-            CountermandError: No saga has this id.
+            SagaNotFound: No saga has this id.
             ValueError: The graph has no checkpointer, or the config names no thread.
 
         Example::

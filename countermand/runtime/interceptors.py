@@ -26,6 +26,7 @@ from temporalio.worker import (
 from typing_extensions import override
 
 from countermand.saga.history.requests import initial_state
+from countermand.saga.model.in_workflow import workflow_logger
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
 
 _INTERVAL = 0.5
@@ -152,7 +153,8 @@ class _RequireArguments(WorkflowInboundInterceptor):
     async def handle_signal(self, input: HandleSignalInput) -> None:
         needs_argument = input.signal.startswith(_OUR_PREFIX) and input.signal not in _SIGNALS_WITHOUT_ARGUMENT
         if needs_argument and not input.args:
-            workflow.logger.warning("the signal %s has no argument, and is dropped", input.signal)
+            receiver = workflow.info().workflow_id
+            workflow_logger.warning("the signal %s to %s has no argument, and is dropped", input.signal, receiver)
         else:
             await super().handle_signal(input)
 

@@ -37,6 +37,7 @@ from countermand.saga.execution.evidence import check_environment, judge_restore
 from countermand.saga.execution.results import (
     Unrecordable,
     failure_of,
+    log_for_saga,
     recordable_snapshot,
     recorded_args,
     recorded_result,
@@ -273,7 +274,7 @@ async def _read_after(
             snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
-        activity.logger.warning("the object of %s can't be read after its call: %s", tool.name, as_one_line(error))
+        log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}")
         return None
 
 
@@ -307,14 +308,14 @@ async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
             why = f"{type(error).__name__}: {error}"
             is_expected = False
         attempt = _this_attempt(step.call).attempt
+        call = f"{step.tool} (saga {step.call.saga_id}, step {step.call.step_no})"
+        if isinstance(error, ApplicationError) and error.type == REFUSED:
+            # The refusal may be ours, as for a call in doubt. The tool's undo has then not been called.
+            outcome = f"{call} was not undone"
+        else:
+            outcome = f"the undo of {call} failed at attempt {attempt}"
         logging.getLogger("countermand").warning(
-            "the undo of %s (saga %s, step %d) failed at attempt %d: %s",
-            step.tool,
-            step.call.saga_id,
-            step.call.step_no,
-            attempt,
-            masked_for_log(as_one_line(why)),
-            exc_info=attempt == 1 and not is_expected,
+            "%s: %s", outcome, masked_for_log(as_one_line(why)), exc_info=attempt == 1 and not is_expected
         )
         raise _marked_as_expected(error) from None
 
@@ -388,14 +389,14 @@ async def _check_not_restored(call: StepContext) -> None:
         # The database was restored too. It may have lost the record of any saga that began before its gap ended.
         saga = await client.get_workflow_handle(call.saga_id).describe()
         if saga.start_time < behind.lost_until:
-            raise ToolRefused(f"not undone, because {behind}") from behind
+            raise ToolRefused(str(behind)) from behind
         return
     except Exception:  # noqa: BLE001 - a rollback must not depend on the database
         return
     # A saga writes its record when it closes, so one that is still undoing has none, unless it has closed once before.
     # If it was rolled back completely then, the same undos are harmless.
     if closed is not None and closed.state is not SagaState.COMPENSATED:
-        raise ToolRefused(f"not undone, because the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
+        raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
 
 def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
@@ -570,7 +571,7 @@ async def _tool_errors() -> AsyncGenerator[None]:
 def _log_if_shortened(error: ToolUnavailable) -> None:
     """The history gets only one line of a provider's error, so the worker's log keeps the rest."""
     if as_one_line(error) != str(error):
-        activity.logger.warning("the full error of the provider: %s", error)
+        log_for_saga(f"the full error of the provider: {error}")
 
 
 @asynccontextmanager

@@ -17,6 +17,7 @@ A thread can't be cancelled, so an attempt may have its effect after Temporal ha
 """
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -38,6 +39,8 @@ from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_A
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
+
+_logger = logging.getLogger("countermand")
 
 T = TypeVar("T")
 
@@ -307,7 +310,7 @@ async def _report_if_done(tool: str, call: StepContext, attempt: asyncio.Task[Js
     await asyncio.wait([attempt])
     if attempt.cancelled() or attempt.exception() is not None:
         return
-    activity.logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
+    _logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
     await report_late(activity.client(), LateResult(tool=tool, call=call, result=attempt.result()))
 
 
@@ -317,7 +320,9 @@ async def report_late(client: Client, late: LateResult) -> None:
         try:
             await _start_late_undo(client, late)
         except RPCError as error:
-            activity.logger.error("the late effect of %s could not be reported: %s", late.call.step_key, error)
+            _logger.error(  # noqa: TRY400 - each retry would repeat the traceback
+                "the late effect of %s could not be reported: %s", late.call.step_key, error
+            )
             if error.status is RPCStatusCode.NOT_FOUND:
                 # The saga's history is gone, which no retry changes.
                 return

@@ -300,8 +300,8 @@ async def _definite_probe(tool: AnyTool, call: StepContext, args: BaseModel) -> 
     """Return the probe's "landed" or "not landed". Without either, this raises, so that no undo runs on a guess."""
     if tool.probe is None:
         raise ToolRefused(
-            "not undone, because the call's outcome is unknown and the tool has no probe, so the effect could be "
-            "another party's: check it at the provider"
+            "the call's outcome is unknown and the tool has no probe, so an undo could hit another party's effect: "
+            "check it at the provider"
         )
     probed = await tool.probe(_as_forward_call(call), args)
     if probed.answer is ProbeAnswer.UNKNOWN:

@@ -34,7 +34,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ids import AUDIT
-from countermand.saga.model.in_workflow import recorded_answer, uninterrupted
+from countermand.saga.model.in_workflow import recorded_answer, uninterrupted, workflow_logger
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
 from countermand.saga.model.sizes import (
@@ -199,7 +199,10 @@ async def _retry_in_background(entries: SagaEntries, closed: ClosedSaga | None) 
         )
     except WorkflowAlreadyStartedError:
         # An earlier run with this workflow's id has started such a child, which is still retrying.
-        workflow.logger.warning("a reset run is still submitting; `countermand audit verify` reports missing entries")
+        workflow_logger.warning(
+            "a reset run of %s is still submitting; `countermand audit verify` reports missing entries",
+            workflow.info().workflow_id,
+        )
 
 
 def args_digest(step: Step | RecordedStep) -> str:

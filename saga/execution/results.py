@@ -5,12 +5,15 @@ like an error to retry. The activity answers with a failure and the placeholder 
 knows of the effect and undoes it.
 """
 
+import logging
+
 from pydantic import BaseModel
 from temporalio import activity
 
 from countermand.saga.model.activity_inputs import CallFailure
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused
-from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, json_bytes, over_limit
 from countermand.saga.model.tool import AnyTool
@@ -123,7 +126,7 @@ def recorded_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
     except ValueError as error:
         if not tool.undoes_by_key:
             raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
-        activity.logger.warning("undone without its result, which can't be read: %s", as_one_line(error))
+        log_for_saga(f"{tool.name} is undone without its result, which can't be read: {as_one_line(error)}")
         return None
 
 
@@ -133,3 +136,12 @@ def recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
         return load_recorded(tool.args, args)
     except ValueError as error:
         raise ToolRefused(f"the call's arguments can't be read: {as_one_line(error)}") from error
+
+
+def log_for_saga(warning: str) -> None:
+    """Log a warning about a call, without secrets. In an activity, the line begins with the id of the call's saga."""
+    line = masked_for_log(warning)
+    workflow_id = activity.info().workflow_id if activity.in_activity() else None
+    if workflow_id:
+        line = f"saga {saga_id_of(workflow_id)}: {line}"
+    logging.getLogger("countermand").warning("%s", line)

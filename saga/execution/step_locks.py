@@ -29,7 +29,7 @@ from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS,
 from countermand.saga.locks.table import Answer, Release, Request
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepKey, saga_id_of
-from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until
+from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
 from countermand.saga.model.tool import AnyTool
@@ -239,7 +239,7 @@ def _check_granted(answer: Answer, call: StepContext, within: timedelta) -> None
     if answer.state == "granted":
         return
     # Only the log names the holder. A model reads the error, and the holder may be another user's saga.
-    workflow.logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(answer.behind))
+    workflow_logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(answer.behind))
     if answer.state == "waiting":
         raise ToolBusy.timed_out(answer.lock, within)
     raise ToolBusy.deadlocked(answer.lock)

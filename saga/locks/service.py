@@ -43,7 +43,7 @@ from countermand.saga.history.requests import if_found, update_shared
 from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
 from countermand.saga.locks.table import Answer, LockTable, Release, Request
-from countermand.saga.model.in_workflow import recorded_answer
+from countermand.saga.model.in_workflow import recorded_answer, workflow_logger
 from countermand.saga.model.locks import Wait, loses_deadlock
 
 LOCKS = "countermand/locks"
@@ -228,7 +228,7 @@ def _with_time_left(answer: Answer, request: Request) -> Answer:
 def _apply(release: Release, table: LockTable) -> None:
     """Apply a release. If another table has granted its locks, that table was lost, which shows only now."""
     if release.table and release.table != table.id:
-        workflow.logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
+        workflow_logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
     table.release(release)
 
 

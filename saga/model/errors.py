@@ -276,6 +276,8 @@ class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
         if report.state is not SagaState.COMPENSATED:
             message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
+        # Temporal puts the type in front of the text, and a traceback would show it twice.
+        self.args = (message,)
         self.report = report
         self.state: Any = None
 

@@ -1,6 +1,7 @@
 """What workflow code needs to behave well under replays and cancellation."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import TypeVar
@@ -12,6 +13,12 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
 
 T = TypeVar("T")
+
+workflow_logger = workflow.LoggerAdapter(logging.getLogger("countermand"), None)
+"""Our log, for workflow code: silent in a replay. Temporal's ``workflow.logger`` is the application's to configure."""
+
+# Temporal's context would be appended to each line as a raw dictionary. It stays in the record's ``extra``.
+workflow_logger.workflow_info_on_message = False
 
 
 def recorded_answer(question: str, *, answer: bool) -> bool:
@@ -82,4 +89,4 @@ async def cancel_workflow(workflow_id: str, reason: str) -> None:
     try:
         await workflow.get_external_workflow_handle(workflow_id).cancel(reason=reason)
     except FailureError:
-        workflow.logger.info("workflow %s had closed before it could be cancelled", workflow_id)
+        workflow_logger.info("workflow %s had closed before it could be cancelled", workflow_id)

@@ -66,7 +66,7 @@ class CauseKind(StrEnum):
     Attributes:
         REFUSED: A tool refused a call.
         NO_EFFECT: A graph's call was refused, and no other call took effect, so nothing had to be undone.
-        UNAVAILABLE: A call's provider or worker could not be reached.
+        UNAVAILABLE: A call's provider or worker could not be reached, or its tool raised an error that is no refusal.
         UNKNOWN: A call ended without a known outcome.
         CANCELLED: The run was cancelled.
         TERMINATED: Its workflow was terminated or timed out.
@@ -74,8 +74,8 @@ class CauseKind(StrEnum):
         REVOKED: It was revoked after it had committed.
         ABORTED: The agent or the calling code gave up.
         CHECK: The run's result did not pass the ``check`` that its graph was wrapped with.
-        NOT_COMMITTED: The run ended without a commit.
-        EXPIRED: A deadline passed, such as the lease of a process that died.
+        NOT_COMMITTED: The run ended without a commit, as when its process died and its lease ran out.
+        EXPIRED: A deadline passed: for the user's next message, or for the result of a pending call.
         LIMIT: It reached a limit.
         POLICY: The policy did not allow a call.
         MODEL: The language model failed.
@@ -105,7 +105,7 @@ class CauseKind(StrEnum):
 
 
 _PLAIN_CAUSES = {
-    CauseKind.UNAVAILABLE: "a service was not available",
+    CauseKind.UNAVAILABLE: "a step failed",
     CauseKind.UNKNOWN: "a step gave no clear answer",
     CauseKind.CHECK: "its result did not pass a check",
     CauseKind.INVALID: "the request could not be carried out",

@@ -254,8 +254,12 @@ def describe_undo(tool: AnyTool) -> str:
         return NO_UNDO
     if tool.undo is None:
         return "nothing: it only reads"
-    description = tool.undo.__doc__ or tool.undo_name or ""
-    return description.strip().partition("\n")[0]
+    if tool.undo.__doc__:
+        return tool.undo.__doc__.strip().partition("\n")[0]
+    # A lambda is named after its tool, as in ``pay.undo``, which would tell an approver nothing.
+    if tool.undo_name is None or tool.undo_name == f"{tool.name}.undo":
+        return "the call can be undone, but its tool does not say how"
+    return tool.undo_name
 
 
 def _why_too_late(closed: ClosedApproval | None) -> str | None:

@@ -53,7 +53,7 @@ from countermand.saga.policy.calls import (
     stored_arguments,
 )
 from countermand.saga.policy.daily_limits import Reservations
-from countermand.saga.policy.limits import SessionState, Spending, check_complete, purchase_of
+from countermand.saga.policy.limits import SessionState, Spending, missing_calls, purchase_of, why_incomplete
 from countermand.saga.policy.overlapping import OpenCall
 from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids
 from countermand.saga.policy.taint import Passage, passages_of
@@ -175,14 +175,19 @@ class Guard:
                 self._check_complete(call.tool.name)
         return self._approval_rule(call)
 
-    def _check_complete(self, irreversible: str | None = None) -> None:
-        """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
+    def _check_complete(self, irreversible: str) -> None:
+        """Raise ``PolicyRefused`` if a call of this irreversible tool would make half a task final."""
+        if missing := missing_calls(self.policy, self._tools_in_effect(), irreversible):
+            raise PolicyRefused("incomplete", f"the task is not complete: first call {', then '.join(missing)}")
+
+    def _tools_in_effect(self) -> set[str]:
+        """The tools whose calls count for ``all_or_none``."""
         # This saga may be finishing the run of an earlier saga that stopped after its pivot. That saga's calls count.
         in_effect = set(self.spending.carried.tools)
         in_effect.update(call.tool.name for call in self.simulated or ())
         for group in self.policy.all_or_none:
             in_effect.update(tool for tool in group if self.spending.steps(tool))
-        check_complete(self.policy, in_effect, irreversible)
+        return in_effect
 
     def admit(self, call: Call, *, ask: str | None = None, consent: Consent | None = None) -> Admitted:
         """Judge a prepared call, and register it as a step.
@@ -339,18 +344,15 @@ class Guard:
             admitted.refuse(PARALLEL_FAILED)
 
     async def commit(self) -> None:
-        """Commit, without the unused share of the daily limit. Raises ``SagaFailed`` or ``PolicyRefused``."""
-        self._check_complete()
+        """Commit, without the unused share of the daily limit. Raises ``SagaFailed``."""
+        if cause := why_incomplete(self.policy, self._tools_in_effect()):
+            raise SagaFailed(cause)
         await self._reservations.release_unused()
         await self.saga.commit()
 
     def is_complete(self) -> bool:
         """Whether ``all_or_none`` allows the calls so far to become final."""
-        try:
-            self._check_complete()
-        except PolicyRefused:
-            return False
-        return True
+        return not missing_calls(self.policy, self._tools_in_effect())
 
     def remember(self, call: Call, result: JsonValue) -> None:
         """Note that the session has read a result. Later calls may use the result's ids; its text may taint them."""

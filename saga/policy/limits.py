@@ -18,7 +18,7 @@ from pydantic import Field
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import Cause, CauseKind, Compensation
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
 from countermand.saga.model.usage import Used
@@ -276,14 +276,11 @@ def _counts(step: Step) -> bool:
 # The rule ``incomplete``: nothing becomes final while only a part of the work that belongs together is done.
 
 
-def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str | None = None) -> None:
-    """Check ``all_or_none`` before a commit, or before a call of the tool ``irreversible``.
+def missing_calls(policy: Policy, in_effect: Collection[str], irreversible: str | None = None) -> list[str]:
+    """Return the tools that ``all_or_none`` needs before a commit, or before a call of the tool ``irreversible``.
 
     Take the group ``("charge", "provision", "send_invoice")``. Once any of its tools is in effect, a commit needs all
     three. A call of the irreversible ``send_invoice`` needs the two tools that come before it.
-
-    Raises:
-        PolicyRefused: A group of ``all_or_none`` is begun, and lacks a call.
     """
     for group in policy.all_or_none:
         if irreversible in group:
@@ -293,7 +290,16 @@ def check_complete(policy: Policy, in_effect: Collection[str], irreversible: str
         else:
             continue
         if missing := [tool for tool in needed if tool not in in_effect]:
-            raise PolicyRefused("incomplete", f"the task is not complete: first call {', then '.join(missing)}")
+            return missing
+    return []
+
+
+def why_incomplete(policy: Policy, in_effect: Collection[str]) -> Cause | None:
+    """Return why ``all_or_none`` forbids a commit, if it does. A customer reads this, so it instructs no model."""
+    missing = missing_calls(policy, in_effect)
+    if not missing:
+        return None
+    return Cause(kind=CauseKind.POLICY, message=f"the task is not complete without {' and '.join(missing)}")
 
 
 # What the policy remembers from one saga of a session to the next.

@@ -8,6 +8,7 @@ A Temporal Schedule starts a sweep every few seconds. A sweep also reports stuck
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -47,6 +48,8 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import CUT_OFF
 from countermand.saga.recovery.stuck import read_backlog, stuck_workflows
 from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
+
+_logger = logging.getLogger("countermand")
 
 LEFT_UNFINISHED = (
     f"((SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running') "
@@ -156,7 +159,7 @@ async def sweep_activity(look: SweepInput) -> Sweep:
         await _delete_expired_records(activity.client())
     await _publish_gauges(activity.client(), swept)
     for alert in (*swept.problems, *swept.stuck):
-        activity.logger.error("needs a person: %s", alert)
+        _logger.error("needs a person: %s", alert)
     return swept
 
 
@@ -180,7 +183,7 @@ async def _delete_expired_records(client: Client) -> None:
         try:
             await asyncio.wait_for(records.delete_expired(), timeout=5)
         except Exception as error:  # noqa: BLE001 - recovery must not depend on the database; the next sweep continues
-            activity.logger.warning("not all expired records were deleted: %r", error)
+            _logger.warning("not all expired records were deleted: %r", error)
 
 
 # The janitor's workflow: one sweep. A Temporal Schedule starts it again and again.

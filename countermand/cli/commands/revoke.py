@@ -275,6 +275,8 @@ def _progress_of(status: JobStatus | None) -> str:
         return NEEDS_WORKER
     if status.confirmation is None:
         return f"Looked at {counted(status.preview.count, 'saga')} so far …"
+    if not status.done.count:
+        return "Undoing the first saga …"
     return f"{status.done.count:,} of {status.preview.count:,}: {in_a_sentence(status)}"
 
 

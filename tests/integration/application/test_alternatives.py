@@ -79,15 +79,18 @@ def test_only_the_developer_reads_which_declaration_would_let_the_run_pass(
     assert advice not in raised.value.state["messages"][-1].text
 
 
-def test_a_commit_shows_what_was_refused(sagas: Countermand, caplog: pytest.LogCaptureFixture) -> None:
-    desk = Desk(alternatives=["what"])
-    with sagas.transaction() as saga:
+@pytest.mark.parametrize(("alternatives", "warns"), [([], True), (["what"], False)])
+def test_a_commit_warns_only_of_a_refusal_that_nothing_has_replaced(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture, alternatives: list[str], *, warns: bool
+) -> None:
+    desk = Desk(alternatives=alternatives)
+    with sagas.transaction(rollback="on_error") as saga:
         sagas.wrap(desk.agent("book:car", "book:bike")).invoke(GO)
 
     (refusal,) = saga.refusals
     assert desk.booked == ["bike"]
     assert "no cars left" in refusal
-    assert f"saga {saga.id} committed without a call that was refused: {refusal}" in caplog.messages
+    assert (f"saga {saga.id} committed without a call that was refused: {refusal}" in caplog.messages) == warns
 
 
 def test_alternatives_name_arguments(desk: Desk) -> None:

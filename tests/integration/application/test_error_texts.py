@@ -27,9 +27,10 @@ from countermand.runtime.audit_log import log_location
 from countermand.saga.audit.checks import read_leaf
 from countermand.saga.audit.database import read_log
 from countermand.saga.model.masking import SECRET
+from countermand.saga.policy.approvals import describe_undo
 from countermand.servers.web.sagas import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
-from tests.support.own_graphs import GO, Scripted, asks, chain, says
+from tests.support.own_graphs import GO, Desk, Scripted, asks, chain, says
 
 INTERNAL = "table customers is locked"
 KEY = "sk-live_" + "0" * 24
@@ -172,3 +173,47 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
         ("'first'", True),
         ("'second'", False),
     ]
+
+
+def test_the_log_of_a_call_in_doubt_names_its_saga_and_blames_no_undo(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture
+) -> None:
+    @compensable(undo=lambda result: result)
+    def charter() -> str:
+        raise ValueError("no such\nyacht")
+
+    with pytest.raises(SagaRolledBack), sagas.transaction() as saga:
+        charter.invoke({})
+
+    assert f"saga {saga.id}: the full error of the provider: ValueError: no such\nyacht" in caplog.messages
+    assert f"charter (saga {saga.id}, step 1) was not undone: the call's outcome is unknown" in caplog.text
+    assert f"Saga {saga.id} needs attention" in caplog.text
+    assert [message for message in caplog.messages if "'namespace'" in message] == []
+
+
+def test_the_text_of_a_rollback_has_no_names_of_classes(sagas: Countermand) -> None:
+    @compensable(undo=lambda: None)
+    def rent() -> str:
+        raise ToolRefused("no cars left")
+
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        rent()
+
+    assert str(raised.value) == "rent: no cars left"
+
+
+def test_an_approver_does_not_read_the_made_up_name_of_a_lambda() -> None:
+    @compensable(undo=lambda: None)
+    def pay() -> None: ...
+
+    assert describe_undo(pay.declaration) == "the call can be undone, but its tool does not say how"
+
+
+def test_a_served_graph_with_a_fixed_principal_is_told_what_to_change(sagas: Countermand, desk: Desk) -> None:
+    served = sagas.serve(sagas.wrap(desk.agent("book:room"), principal=Principal(user="ada")), name="fixed-principal")
+
+    cause = sagas.chat(served, principal=Principal(user="eve")).say("a room").saga.cause
+
+    assert cause is not None
+    assert "wrap the graph with principal=lambda run: Principal(user=run.context.user_id)" in cause.message
+    assert desk.booked == []

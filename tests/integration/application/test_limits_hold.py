@@ -162,7 +162,7 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
     if last == "ship":
         assert graph.invoke(None, THREAD).report.state is SagaState.COMMITTED
     else:
-        with pytest.raises(SagaRolledBack, match="first call ship_parcel"):
+        with pytest.raises(SagaRolledBack, match="not complete without ship_parcel"):
             graph.invoke(None, THREAD)
     assert desk.booked == ["order 0", *(["parcel"] if last == "ship" else [])]
 
