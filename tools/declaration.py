@@ -91,7 +91,7 @@ class Declaration:
         """Whether a call without an answer can be looked up, by a probe or by its object's value."""
         return self.probe is not None or (self.access is not None and self.access.write is not None)
 
-    def error_rules(self, already_handled: BaseException | None = None) -> ErrorRules:
+    def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:
         """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
         return ErrorRules(
             refusals=self.refusals.errors,
@@ -100,13 +100,14 @@ class Declaration:
             has_probe=self.can_look_up,
             forwards=self.forwards,
             already_handled=already_handled,
+            saga_id=saga_id,
         )
 
     def tool_error(
-        self, error: BaseException, results: Results, already_handled: BaseException | None = None
+        self, error: BaseException, results: Results, already_handled: BaseException | None = None, saga_id: str = ""
     ) -> ToolError:
         """Convert an exception of the tool's code to the ``ToolError`` that its step records."""
-        meaning = self.error_rules(already_handled).judge(error)
+        meaning = self.error_rules(already_handled, saga_id).judge(error)
         if isinstance(meaning, PartlyDone) and meaning.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
             meaning.result = results.record(meaning.result)

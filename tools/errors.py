@@ -86,6 +86,7 @@ class ErrorRules:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
         already_handled: The exception that the caller was handling when the attempt began. Python makes it the
             context of whatever the tool raises, although it has caused nothing.
+        saga_id: For the log, the saga of a call whose code runs outside an activity.
     """
 
     refusals: tuple[type[Exception], ...] | None
@@ -94,6 +95,7 @@ class ErrorRules:
     has_probe: bool = False
     forwards: bool = False
     already_handled: BaseException | None = None
+    saga_id: str = ""
 
     def judge(self, raised: BaseException) -> ToolError:
         """Return the ``ToolError`` that says what an exception means for its step.
@@ -190,7 +192,7 @@ class ErrorRules:
             return PartlyDone(str(raised), result=error.result)
         # The usual advice after HTTP 429 is ``single_write``, whose retry would repeat the part that is done.
         advice = "" if _is_rate_limit(self._unwrap(cause)) else self.advice(cause)
-        return AtLeastPartlyDone(_with_advice(str(raised), advice), result=error.result)
+        return AtLeastPartlyDone(_with_advice(str(raised), advice, self.saga_id), result=error.result)
 
     def _means_no_effect(self, raised: BaseException) -> bool:
         error = self._unwrap(raised)
@@ -200,7 +202,7 @@ class ErrorRules:
         """The error for an unknown outcome, with the type of the unwrapped ``error`` and the text of ``raised``."""
         # pydantic's own text quotes the values that it has rejected.
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
-        message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised))
+        message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised), self.saga_id)
         return ToolUnavailable(message, retry_after=_retry_after(error))
 
     def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
@@ -219,7 +221,7 @@ class ErrorRules:
         return type(error)
 
 
-def _with_advice(text: str, advice: str) -> str:
+def _with_advice(text: str, advice: str, saga_id: str) -> str:
     """Append advice to an error's text. Reports keep only one short line, so the text makes room for it."""
     if not advice:
         return text
@@ -230,7 +232,7 @@ def _with_advice(text: str, advice: str) -> str:
         line = f"{line[:room]} …"
     if line != text.strip():
         # The report will lack a part of the text.
-        log_for_saga(f"the full error of the provider: {text}")
+        log_for_saga(f"the full error of the provider: {text}", saga_id)
     return f"{line.rstrip('.: ')}. {advice}"
 
 

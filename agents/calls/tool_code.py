@@ -129,7 +129,8 @@ class ToolCode:
             # The step's outcome is now unknown, and a probe may find it done. The saga must still not commit, because
             # the tool's question was never answered.
             self._transaction.fail(last.raised)
-        last.meaning = declared.tool_error(last.raised, self._definition.results, already_handled)
+        saga_id = self._transaction.remote.id
+        last.meaning = declared.tool_error(last.raised, self._definition.results, already_handled, saga_id)
         return last.meaning
 
     def _record(self, invocation: Invocation, result: object) -> BaseModel:

@@ -138,10 +138,9 @@ def recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
         raise ToolRefused(f"the call's arguments can't be read: {as_one_line(error)}") from error
 
 
-def log_for_saga(warning: str) -> None:
-    """Log a warning about a call, without secrets. In an activity, the line begins with the id of the call's saga."""
-    line = masked_for_log(warning)
-    workflow_id = activity.info().workflow_id if activity.in_activity() else None
-    if workflow_id:
-        line = f"saga {saga_id_of(workflow_id)}: {line}"
-    logging.getLogger("countermand").warning("%s", line)
+def log_for_saga(warning: str, saga_id: str = "") -> None:
+    """Log a warning about a call, without secrets, after the id of its saga. An activity need not pass that id."""
+    if not saga_id and activity.in_activity():
+        saga_id = saga_id_of(activity.info().workflow_id or "")
+    prefix = f"saga {saga_id}: " if saga_id else ""
+    logging.getLogger("countermand").warning("%s%s", prefix, masked_for_log(warning))

@@ -199,7 +199,7 @@ def test_the_text_of_a_rollback_has_no_names_of_classes(sagas: Countermand) -> N
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
         rent()
 
-    assert str(raised.value) == "rent: no cars left"
+    assert str(raised.value) == "no cars left"
 
 
 def test_an_approver_does_not_read_the_made_up_name_of_a_lambda() -> None:
