@@ -105,7 +105,7 @@ class CauseKind(StrEnum):
 
 
 _PLAIN_CAUSES = {
-    CauseKind.UNAVAILABLE: "a service was not available",
+    CauseKind.UNAVAILABLE: "a step failed",
     CauseKind.UNKNOWN: "a step gave no clear answer",
     CauseKind.CHECK: "its result did not pass a check",
     CauseKind.INVALID: "the request could not be carried out",
