@@ -36,6 +36,11 @@ class GraphTools:
                 own.update(node.bound.tools_by_name)
         self._own = own
 
+    @property
+    def has_tool_node(self) -> bool:
+        """Whether the graph has LangGraph's ``ToolNode`` to make its model's calls."""
+        return bool(self._own)
+
     def is_own(self, name: str) -> bool:
         """Whether a name is that of a tool in one of the graph's own tool nodes."""
         return name in self._own

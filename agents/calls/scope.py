@@ -179,34 +179,44 @@ class CallScope:
 
         Args:
             name: The tool's name.
-            has_run: Whether the call was made before the run was resumed. It is then too late to forbid it.
+            has_run: Whether the call has been made already. It is then too late to forbid it.
 
         Raises:
             ToolDeclarationError: The tool is about to run, but may not.
         """
-        if self._calling_tool():
-            # What a declared tool does, even through other tools, is covered by its undo.
+        if not has_run:
+            self.check_undeclared(name)
+        # What a declared tool does, even through other tools, is covered by its undo.
+        if self._calling_tool() or self._is_listed_as_read(name):
             return False
+        self.transaction.memo.undeclared.add(name)
+        return True
+
+    def check_undeclared(self, name: str) -> None:
+        """Raise ``ToolDeclarationError``, and fail the transaction, if a tool that is not declared may not run."""
+        if self._calling_tool():
+            return
 
         policy = self.transaction.options.policy or Policy()
-        if not has_run and name in policy.ruled_tools:
+        if name in policy.ruled_tools:
             # The call would bypass the saga, and with it the rule.
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
-
-        all_options = [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
-        # With ``reads=[...]``, the user vouches that these undeclared tools have no effect.
-        read_patterns = [pattern for options in all_options for pattern in options.reads]
-        if any(fnmatchcase(name, pattern) for pattern in read_patterns):
-            return False
+        if self._is_listed_as_read(name):
+            return
 
         # In a dry run, the tool would have its real effect.
-        refuses_undeclared = any(options.undeclared == "refuse" or options.dry_run for options in all_options)
-        if not has_run and (refuses_undeclared or _is_excluded(name, policy)):
+        refuses_undeclared = any(options.undeclared == "refuse" or options.dry_run for options in self._all_options())
+        if refuses_undeclared or _is_excluded(name, policy):
             self._stop(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
-        self.transaction.memo.undeclared.add(name)
-        return True
+
+    def _is_listed_as_read(self, name: str) -> bool:
+        """Whether the user vouches, with ``reads=[...]``, that an undeclared tool has no effect."""
+        return any(fnmatchcase(name, pattern) for options in self._all_options() for pattern in options.reads)
+
+    def _all_options(self) -> list[TransactionOptions]:
+        return [self.transaction.options, *(scope.options for scope in (self, *self.outer))]
 
     def _stop(self, why: str) -> NoReturn:
         """Fail the transaction, also if the graph handles the error that this raises."""

@@ -179,6 +179,20 @@ class Endings:
             if reason := self._why_early(speaker, update):
                 self._stop(speaker, reason)
 
+    def answered_without_tool(self, output: object) -> Iterator[str]:
+        """The names of the calls that a node's output answers, although no LangChain tool has run for them.
+
+        Ask this before ``node_returned``, which counts those calls as made.
+        """
+        waiting = {call_id: name for (name, call_id), left in self._open.copy().items() if left.progress == "asked"}
+        for update in _updates_in(output):
+            if "structured_response" in update:
+                # An agent acknowledges its structured response as if that were a tool's call.
+                continue
+            for answer in _tool_messages_in(update):
+                if answer.tool_call_id in waiting and not is_for_unknown_tool(answer):
+                    yield waiting[answer.tool_call_id]
+
     def tool_started(self, name: str) -> None:
         """Note that a tool runs. A hand-written tool node does not say for which call."""
         for left in self._open.copy().values():

@@ -184,6 +184,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._end_graph(graph, self._within.get(run_id), None)
         elif execution := self._task_of(run_id):
             self._pause_for_question(execution)
+            self._note_plain_functions(execution.graph, outputs)
             self.endings.node_returned(execution.speaker, outputs)
             # After a timeout, an attempt may return when the next one has begun.
             if self._executions[execution.id] is execution:
@@ -241,9 +242,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._place_call(execution, name, kwargs.get("tool_call_id"), run_id)
 
         if DECLARED not in (metadata or {}):
-            scope = current_scope()
-            innermost = scope if isinstance(scope, CallScope) else self.countermand_scope
-            innermost.note_undeclared(name)
+            self._innermost_scope().note_undeclared(name)
 
     @override
     def on_retriever_start(
@@ -428,6 +427,7 @@ class TaskWatcher(GraphCallbackHandler):
         self._read_messages(graph, inputs, step)
         if self.endings.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
+        self._check_plain_functions(graph)
 
         resumable_id = task_id if graph.resumable else None
         task = Task(position, resumable_id, _only_call(inputs), graph.messages, outer.task if outer else None)
@@ -539,13 +539,40 @@ class TaskWatcher(GraphCallbackHandler):
 
         A rollback has to name those tools, and no saga has kept their names over the pause.
         """
-        built_in = {tool.name for tool in KeepOpenMiddleware.tools}
         this_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages))
         for message in this_turn:
-            if not isinstance(message, ToolMessage) or not message.name or message.name in built_in:
-                continue
-            if not self._transaction.graph_tools.is_declared(message.name, in_subgraph=graph is not self.root):
+            if isinstance(message, ToolMessage) and message.name and self._is_undeclared(message.name, graph):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
+
+    def _check_plain_functions(self, graph: GraphRun) -> None:
+        """Stop the run before a task that may call an undeclared function, if such a tool may not run.
+
+        A hand-written tool node may call ``functions[call["name"]](**call["args"])``, which no callback reports. So the
+        model's unanswered calls in the task's state are all that shows what the task is about to run.
+        """
+        if graph is self.root and self._transaction.graph_tools.has_tool_node:
+            # Its tools are reported, and it lets the model correct a name that it has made up.
+            return
+        asked, answers = _last_calls(graph.messages, last_answer=None)
+        for call in asked:
+            if call["id"] not in answers and self._is_undeclared(call["name"], graph):
+                self._innermost_scope().check_undeclared(call["name"])
+
+    def _note_plain_functions(self, graph: GraphRun, output: object) -> None:
+        """Note the undeclared functions that a node has called, as its answers to the model's calls show."""
+        for name in self.endings.answered_without_tool(output):
+            # A tool of the graph's ``ToolNode`` would have been reported, so a limit or a reviewer has answered for it.
+            if not self._transaction.graph_tools.is_own(name) and self._is_undeclared(name, graph):
+                self._innermost_scope().note_undeclared(name, has_run=True)
+
+    def _is_undeclared(self, name: str, graph: GraphRun) -> bool:
+        is_built_in = any(name == tool.name for tool in KeepOpenMiddleware.tools)
+        is_declared = self._transaction.graph_tools.is_declared(name, in_subgraph=graph is not self.root)
+        return not (is_built_in or is_declared)
+
+    def _innermost_scope(self) -> CallScope:
+        scope = current_scope()
+        return scope if isinstance(scope, CallScope) else self.countermand_scope
 
     def _pause_for_question(self, execution: _Execution) -> None:
         """Interrupt a task that ends although a call within it waits for the user's yes or no.

@@ -196,7 +196,10 @@ def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     """Create a ``SagaTool`` with the name, the schema and all other settings of ``tool``."""
     fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
     fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
-    return SagaTool(**fields, wrapped=tool, definition=definition)
+    declared = SagaTool(**fields, wrapped=tool, definition=definition)
+    # Code that takes a model's description from the function's docstring would otherwise get that of the class.
+    vars(declared)["__doc__"] = tool.description
+    return declared
 
 
 def _with_application_loop(declared: Declaration) -> Declaration:

@@ -241,8 +241,8 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
         """Call the tool like the function that it decorates; await the result if that function is async."""
-        names = list(self.args)
-        allowed_by_keyword = {*names[len(args) :], *injected_names(self)}
+        names = self._positional_names()
+        allowed_by_keyword = {*names, *injected_names(self)} - {*names[: len(args)]}
         if len(args) > len(names) or not allowed_by_keyword.issuperset(kwargs):
             raise TypeError(f"{self.name}() takes the arguments ({', '.join(names)})")
 
@@ -250,6 +250,13 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         if inspect.iscoroutinefunction(code_of(self.wrapped)):
             return self.ainvoke(given)
         return self.invoke(given)
+
+    def _positional_names(self) -> list[str]:
+        """The parameters that a caller may pass by position: the function's own, except those that its step fills."""
+        accepted = {*self.args, *injected_names(self)}
+        names = [name for name in inspect.signature(code_of(self.wrapped)).parameters if name in accepted]
+        # Code that takes ``**kwargs`` has its parameters only in the tool's schema.
+        return names if set(names) >= set(self.args) else list(self.args)
 
     @override
     def _parse_call(self, tool_input: str | dict[str, Any], call_id: str | None) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from langchain.tools import InjectedState, InjectedStore, InjectedToolCallId, To
 from langchain_core.documents import Document
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
-from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
+from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, Tool, tool
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.store.memory import InMemoryStore
@@ -217,3 +217,21 @@ def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Co
         ["error", "success"],
         ["seat"],
     )
+
+
+def test_a_declared_function_keeps_its_docstring_and_the_order_of_its_parameters(sagas: Countermand) -> None:
+    done: list[tuple[str, int]] = []
+
+    @compensable(undo=done.clear)
+    def finish(user: Annotated[str, InjectedToolArg], task: int) -> None:
+        """Mark a task as done."""
+        done.append((user, task))
+
+    with sagas.transaction():
+        finish("ada", 1)
+        finish("ada", task=2)
+        with pytest.raises(TypeError, match=r"takes the arguments \(user, task\)"):
+            finish("ada", 3, user="bob")
+
+    assert done == [("ada", 1), ("ada", 2)]
+    assert finish.__doc__ == "Mark a task as done."

@@ -11,8 +11,11 @@ from typing import Any
 
 import pytest
 import stripe
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import tools_condition
 from pydantic import BaseModel
 
 from countermand import (
@@ -34,7 +37,7 @@ from countermand.saga.audit.checks import read_leaf
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import UndoEntry
 from countermand.tools import ToolDeclarationError
-from tests.support.own_graphs import GO, THREAD, Desk
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted
 
 PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
 PROMPT_BY_KEY = Guarantees(idempotent=True, late_calls_within=PROMPT.late_calls_within)
@@ -345,6 +348,60 @@ def test_so_does_a_run_that_was_interrupted_before_its_first_step(sagas: Counter
     agent.invoke(GO, THREAD, interrupt_after=["tools"])
 
     assert agent.invoke(None, THREAD)["messages"][-1].text.endswith("remains: write_note.")
+
+
+def with_plain_functions(desk: Desk, notes: list[str], *script: str) -> Any:
+    """An agent whose hand-written tool node calls functions, of which only ``book`` is declared."""
+    functions: dict[str, Callable[..., object]] = {
+        "book": desk.book,
+        "write_note": lambda what: notes.append(what),
+        "get_notes": lambda what: notes,
+    }
+    model = Scripted(script=script)
+
+    def think(state: MessagesState) -> MessagesState:
+        return {"messages": [model.invoke(state["messages"])]}
+
+    def act(state: Any) -> MessagesState:
+        (call,) = state["messages"][-1].tool_calls
+        result = functions[call["name"]](**call["args"])
+        return {"messages": [ToolMessage(str(result), tool_call_id=call["id"])]}
+
+    graph = StateGraph(MessagesState).add_node(think).add_node("tools", act, input_schema=MessagesState)
+    graph.add_edge(START, "think").add_conditional_edges("think", tools_condition).add_edge("tools", "think")
+    return graph.compile(checkpointer=InMemorySaver())
+
+
+def test_a_rollback_names_a_plain_function_that_a_node_has_called(sagas: Countermand, desk: Desk) -> None:
+    notes: list[str] = []
+    graph = with_plain_functions(desk, notes, "get_notes:a", "write_note:a", "book:seat", "!")
+    agent = sagas.wrap(graph, reads=["get_*"])
+
+    with pytest.raises(LookupError, match="the model is down"):
+        agent.invoke(GO, THREAD)
+
+    report = sagas.report(agent, THREAD)
+    assert (notes, desk.booked) == (["a"], [])
+    assert report is not None
+    assert report.cause is not None
+    assert report.cause.undeclared == ("write_note",)
+
+
+def test_a_plain_function_is_refused_before_its_node_calls_it(sagas: Countermand, desk: Desk) -> None:
+    notes: list[str] = []
+    graph = with_plain_functions(desk, notes, "get_notes:a", "book:seat", "write_note:a")
+
+    with pytest.raises(ToolDeclarationError, match="'write_note' is not declared"):
+        sagas.wrap(graph, reads=["get_notes"], undeclared="refuse").invoke(GO, THREAD)
+
+    assert (notes, desk.made, desk.booked) == ([], ["seat"], [])
+
+
+def test_a_name_that_a_model_has_made_up_is_no_undeclared_tool(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("bok:seat", "book:seat", "book:car"), undeclared="refuse", on_rollback="return")
+
+    assert agent.invoke(GO)["messages"][-1].text.endswith("Nothing of it remains in effect.")
+    assert desk.made[0] == "seat"
 
 
 def test_undeclared_tools_can_be_refused(sagas: Countermand, desk: Desk) -> None:
