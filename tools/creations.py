@@ -15,7 +15,7 @@ from typing import cast
 from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused, UndoConflict
-from countermand.saga.model.outlook import Outlook, references_in
+from countermand.saga.model.outlook import Outlook, references_in, value_mark
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import JsonObject, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
@@ -110,7 +110,9 @@ class _Creation:
             check_untouched(call, _left_by(call), current)
         except UndoConflict as error:
             obstacle = f"somebody else has changed {error.conflict.names}"
-            return Outlook(obstacle=obstacle, differences=error.conflict.differences, changes=made)
+            differences = error.conflict.differences
+            new_values = [value_mark(each.current) for each in differences]
+            return Outlook(obstacle=obstacle, differences=differences, changes=(*made, *new_values))
         return Outlook(changes=made)
 
     def _values(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> dict[str, object]:

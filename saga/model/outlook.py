@@ -74,6 +74,15 @@ def mark(value: JsonValue) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
 
 
+def value_mark(shown: JsonValue) -> str:
+    """The mark of a field's value, as a ``Difference`` shows it.
+
+    Two tools may name one object and its fields differently, so that only a value links them. An update *uses* the
+    values that it has set, and the undo of a creation *changes* those that its object has got since.
+    """
+    return mark(["value", shown])
+
+
 def references_in(value: JsonValue) -> Iterator[str]:
     """Marks of the numbers and short texts in a value. Any of them may be the id of an object."""
     match value:

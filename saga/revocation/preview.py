@@ -17,7 +17,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from countermand.saga.model.conflicts import Difference
-from countermand.saga.model.outlook import Outlook
+from countermand.saga.model.outlook import Outlook, value_mark
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Frozen, Text
@@ -262,10 +262,23 @@ class Forecaster:
             return _preview(step, Prospect.CONFLICT, values=changed_by_others)
 
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
-        follows_another = any(mark in later_steps.touched or mark in self._newer_sagas.touched for mark in look.changes)
+        touched = {mark for mark in look.changes if mark in later_steps.touched or mark in self._newer_sagas.touched}
+        follows_another = _is_work_of_later_steps(look, touched)
         if look.obstacle and not follows_another:
             return _preview(step, Prospect.CONFLICT, note=look.obstacle, values=look.differences)
         return _judge_without_conflict(step, look, [cell.shown for cell in to_restore], follows_another=follows_another)
+
+
+def _is_work_of_later_steps(look: Outlook, touched: set[str]) -> bool:
+    """Whether later steps may have made what a look has found. ``touched`` has those of its marks that they share.
+
+    That is so if one of them names the same object, or if they have set every value that differs. This is only a
+    forecast: the undo compares the values itself.
+    """
+    values = {value_mark(each.current) for each in look.differences}
+    shares_an_object = bool(touched - values)
+    has_only_their_values = bool(values) and values <= touched
+    return shares_an_object or has_only_their_values
 
 
 def _judge_without_conflict(

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
+from itertools import count
 
 import pytest
 from fastmcp import FastMCP
@@ -62,6 +63,56 @@ def test_an_undo_restores_only_the_fields_of_its_call(sagas: Countermand, tracke
 
     assert (tracker.issues[1]["title"], tracker.issues[1]["body"]) == ("first", "theirs")
     assert (report.state, [step.verified for step in report.steps]) == ("compensated", [True, True])
+
+
+@pytest.mark.parametrize("second_call", ["take", "ghost", "nobody"])
+def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas: Countermand, second_call: str) -> None:
+    issue = {"owner": "nobody"}
+
+    def write(value: Issue) -> None:
+        issue.update(value)
+
+    lagging = Guarantees(late_calls_within=timedelta(seconds=0.5))
+    declare = restorable(read=lambda: issue, write=write, locks=uuid.uuid4().hex, guarantees=lagging)
+
+    @declare
+    def take() -> None:
+        issue["owner"] = "bot"
+
+    @declare
+    def assign(owner: str) -> str:
+        return f"There is no user {owner}."
+
+    report = rolled_back(sagas, take, take if second_call == "take" else lambda: assign(second_call))
+
+    assert (report.state, issue) == ("compensated", {"owner": "nobody"})
+
+
+@pytest.mark.parametrize(("shown", "title"), [("ours", "first"), ("theirs", "theirs")])
+def test_a_value_that_shows_late_is_restored_only_if_it_is_the_calls(
+    sagas: Countermand, tracker: Tracker, shown: str, title: str
+) -> None:
+    reads = count(1)
+
+    def read() -> Issue | None:
+        # The first read precedes the call, and the second follows it.
+        if next(reads) == 3:
+            tracker.update(1, {"title": shown})
+        return tracker.get(1)
+
+    @restorable(
+        read=read,
+        write=lambda value: tracker.update(1, value),
+        fields=["title"],
+        locks=uuid.uuid4().hex,
+        guarantees=Guarantees(late_calls_within=timedelta(seconds=0.3)),
+    )
+    def retitle(title: str) -> str:
+        return f"Accepted {title}."
+
+    report = rolled_back(sagas, lambda: retitle("ours"))
+
+    assert (report.state, tracker.issues[1]["title"]) == ("compensated", title)
 
 
 def in_conflict(sagas: Countermand, tracker: Tracker) -> SagaReport:

@@ -20,7 +20,7 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
-from countermand import Countermand, Policy, Principal, Selection, irreversible
+from countermand import Countermand, Policy, Principal, Selection, irreversible, restorable
 from countermand.operations import NotRevocable, Phase, Prospect, Revocation, revocation_lines, stop_revoke
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.log import LOG_FILE
@@ -153,6 +153,54 @@ def test_a_new_object_is_taken_back_after_its_own_edits_but_not_after_a_persons(
     team.confirm(preview)
 
     assert (outcomes(preview), [*team.tracker.issues]) == ({commented: "conflict", edited: "undo"}, [1, 2, 4])
+
+
+def editing_the_newest(team: Team) -> SagaTool:
+    """A tool whose arguments and fields have nothing in common with those of ``create``."""
+    issues = team.tracker.issues
+
+    @restorable(
+        read=lambda: {f"newest {name}": issues[max(issues)][name] for name in ("title", "body")},
+        write=lambda value: team.tracker.update(max(issues), {name.split()[1]: value[name] for name in value}),
+        locks=team.user,
+    )
+    def edit_newest(field: str, text: str) -> None:
+        team.tracker.update(max(issues), {field: text})
+
+    team.sagas.add(edit_newest)
+    return edit_newest
+
+
+@pytest.mark.parametrize("in_one_saga", [True, False])
+def test_a_new_object_is_taken_back_after_edits_that_name_it_differently(team: Team, *, in_one_saga: bool) -> None:
+    edit = editing_the_newest(team)
+    steps = [lambda: team.create("new"), lambda: edit("title", "newer"), lambda: edit("body", "text")]
+    if in_one_saga:
+        team.commit(*steps)
+    else:
+        for step in steps:
+            team.commit(step)
+
+    report = team.confirm(team.preview())
+
+    assert ({*outcomes(report).values()}, team.titles) == ({"compensated"}, ["first", "second"])
+
+
+def test_a_saga_is_left_whole_if_its_edits_explain_only_a_part_of_a_new_objects_changes(team: Team) -> None:
+    edit = editing_the_newest(team)
+    saga = team.commit(lambda: team.create("new"), lambda: edit("body", "text"))
+    team.tracker.update(3, {"title": "theirs"})
+
+    assert outcomes(team.preview()) == {saga: "conflict"}
+
+
+def test_a_persons_change_that_only_looks_like_the_sagas_own_is_not_deleted(team: Team) -> None:
+    team.commit(lambda: team.create("new"), lambda: team.edit(1, body="text"))
+    team.tracker.update(3, {"body": "text"})
+
+    report = team.confirm(team.preview())
+
+    assert ([*outcomes(report).values()], team.tracker.issues[3]["body"]) == (["needs_attention"], "text")
 
 
 def test_sql_rows_are_previewed(team: Team, tmp_path: Path) -> None:
