@@ -38,6 +38,23 @@ _KEYS_OF_TOOLS = {ORIGINAL_KEY: CALL_KEY, KEY: UNDO_KEY}
 may be a third party's, whose parameters the user can't rename."""
 
 
+class UnknownParameter(ToolDeclarationError):
+    """A function of a declaration has a required parameter for which the saga has no value.
+
+    Attributes:
+        role: Which function it is, such as "tool 'book': its undo".
+        parameter: The parameter's name.
+    """
+
+    def __init__(self, role: str, parameter: str, offered: Collection[str]) -> None:
+        super().__init__(
+            f"{role} asks for {parameter!r}, but may run in another process, which has only what was recorded: "
+            f"name its parameters after {', '.join(sorted(offered))}"
+        )
+        self.role = role
+        self.parameter = parameter
+
+
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
     """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
     return await _result_of(partial(function, *args, **kwargs), in_thread)
@@ -102,10 +119,7 @@ class Callback:
             if source in offered and parameter.kind is not parameter.POSITIONAL_ONLY:
                 sources[name] = source
             elif parameter.default is parameter.empty:
-                raise ToolDeclarationError(
-                    f"{role} asks for {name!r}, but may run in another process, which has only what was recorded: "
-                    f"name its parameters after {', '.join(sorted(offered))}"
-                )
+                raise UnknownParameter(role, name, offered)
         return cls(function, sources)
 
     @property

@@ -6,6 +6,7 @@ Taking such a value for a success would commit a saga without its effect, or cou
 """
 
 import json
+import re
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from contextvars import ContextVar
@@ -27,6 +28,22 @@ held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=()
 
 Otherwise it is empty. The sequence is needed because the result itself may be None.
 """
+
+_ERROR_TEXT = re.compile(
+    r"""
+    (?:
+        [\s*_`~!>()\[\]-]     # Markdown and brackets; but no quote, which may begin data such as ["error.log"]
+        | \#+\s               # a heading, unlike the channel #errors
+        | [^\w\x00-\x7f]      # an emoji or another symbol
+        | :\w+:               # an emoji by its name
+        | <\w[^<>]*>          # an HTML tag
+        | \x1b\[[\d;]*m       # a terminal's color
+    )*
+    (?:error|failed|<error>)
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches text whose first word reports an error, such as "❌ Error: ..." or "**Failed** to ..."."""
 
 
 class Results:
@@ -67,12 +84,12 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
     """Describe the failure if a returned value looks like an error by a common convention; otherwise return None.
 
     Args:
-        returned: What a function has returned. Text is an error if it starts with "Error" or "Failed", or is such
-            a JSON object.
+        returned: What a function has returned. Text is an error if it starts with "Error" or "Failed", after any
+            symbols and markup, or is such a JSON object.
         arguments: The call's arguments. A field that only echoes one of them is not an error.
     """
     text = _text_of(returned)
-    if text.lstrip().lower().startswith(("error", "failed")) and text not in arguments.values():
+    if _ERROR_TEXT.match(text) and text not in arguments.values():
         return f"{text!r:.200}"
 
     match returned:

@@ -168,7 +168,8 @@ class NoTransaction(CountermandError):
     def __init__(self, tool: str) -> None:
         super().__init__(
             f"tool {tool!r} was called outside a saga: run its outermost graph through sagas.wrap(graph), or plain "
-            "code in 'with sagas.transaction():'; start threads and pool jobs with contextvars.copy_context().run"
+            "code in 'with sagas.transaction():'; start threads and pool jobs with contextvars.copy_context().run; "
+            f"in a unit test, use {tool}.__wrapped__"
         )
 
 

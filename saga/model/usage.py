@@ -9,6 +9,7 @@ from temporalio import activity, workflow
 
 from countermand.saga.model.policy import Money, in_major_units
 from countermand.saga.model.types import ID_PATTERN, Frozen
+from countermand.saga.model.wording import counted
 
 MILLION = 1_000_000
 
@@ -48,7 +49,7 @@ class Usage(Frozen):
     cost: ModelCost | None = None
 
     def __str__(self) -> str:
-        parts = [f"{self.requests} requests"]
+        parts = [counted(self.requests, "request")]
         if self.input_tokens:
             cached = f" ({self.cached_tokens:,} cached)" if self.cached_tokens else ""
             parts.append(f"{self.input_tokens:,} tokens in{cached}")

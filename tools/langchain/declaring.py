@@ -31,7 +31,7 @@ from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.declaration import Declaration, complete
-from countermand.tools.functions import Function, arguments_of, call_function, hints_of
+from countermand.tools.functions import Function, UnknownParameter, arguments_of, call_function, hints_of
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context
 from countermand.tools.langchain.internals import check_supported, code_of, injected_names, is_async, parse
@@ -70,7 +70,12 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
     declared = _with_defaults(declared, tool, parameters)
     results = results_for(result_type(hints.get("return", Any)), declared.record)
-    step = _as_step(tool, declared, parameters, results)
+    try:
+        step = _as_step(tool, declared, parameters, results)
+    except UnknownParameter as unknown:
+        if unknown.parameter in _unrecorded_arguments(tool, parameters):
+            raise _asks_for_injected(unknown.role, unknown.parameter) from None
+        raise
 
     callbacks = _callbacks_of(declared)
     _check_asks_no_injected(tool, parameters, callbacks)
@@ -293,16 +298,26 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
 
 def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:
     """Reject a callback's optional parameter that names an injected argument: it would silently get its default."""
-    supplied_by_saga = {*parameters.keys, *parameters.contexts, "principal"}
-    injected = injected_names(tool) - supplied_by_saga
+    injected = _unrecorded_arguments(tool, parameters)
     for callback in callbacks:
         for name, parameter in inspect.signature(callback).parameters.items():
             # ``Callback.of`` has already rejected a required parameter of that name.
             if name in injected and parameter.default is not parameter.empty:
-                raise ToolDeclarationError(
-                    f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: remove that parameter "
-                    "from them; for the user, take 'principal'"
-                )
+                raise _asks_for_injected(f"tool {tool.name!r}: a function of its declaration", name)
+
+
+def _unrecorded_arguments(tool: BaseTool, parameters: StepParameters) -> frozenset[str]:
+    """The injected arguments of a tool, except those that the saga itself supplies."""
+    supplied_by_saga = {*parameters.keys, *parameters.contexts, "principal"}
+    return injected_names(tool) - supplied_by_saga
+
+
+def _asks_for_injected(role: str, name: str) -> ToolDeclarationError:
+    return ToolDeclarationError(
+        f"{role} asks for {name!r}, which is injected, and so is not recorded for an undo: remove that parameter. "
+        "For the user, take 'principal' and read principal.user; supply it from the run's context (not its state), "
+        "as in sagas.wrap(graph, principal=lambda runtime: Principal(user=runtime.context.user_id))"
+    )
 
 
 def _filled_by_graph(tool: BaseTool) -> list[str]:

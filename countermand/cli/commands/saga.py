@@ -366,9 +366,8 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
         lines += [str(difference) for difference in residual.conflict.differences]
     for step in detail.steps:
         if step.call.step_key == residual.key:
-            result = "none" if step.result is None else in_words(shown_fields(step.result))
             lines.append(f"arguments: {in_words(shown_fields(step.args))}")
-            lines.append(f"result: {result}")
+            lines.append(f"result: {_result_in_words(step.result)}")
             lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
     choices = _choices_for(residual)
     if detail.state is SagaState.NEEDS_ATTENTION and choices:
@@ -376,6 +375,16 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
 
     for line in lines:
         console.print(f"  {one_line(line)}", soft_wrap=True)
+
+
+def _result_in_words(result: JsonObject | None) -> str:
+    if result is None:
+        return "none"
+    fields = shown_fields(result)
+    # A result that is not an object, such as a text, is recorded under this name.
+    if fields.keys() == {"result"}:
+        return repr(fields["result"])
+    return in_words(fields)
 
 
 def _choices_for(residual: Residual) -> str:

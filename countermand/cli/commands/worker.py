@@ -1,6 +1,7 @@
 """``countermand worker``: run a worker until a signal stops it."""
 
 import asyncio
+import logging
 import signal
 from contextlib import suppress
 from typing import Annotated
@@ -24,6 +25,7 @@ from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.worker import providers_of
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.wording import counted
 from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime
 
@@ -76,6 +78,12 @@ async def worker(
         raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)
 
     log_to_stderr()
+    if chosen and not _tools_with_undo(sagas):
+        logging.getLogger("countermand").warning(
+            "this worker can undo nothing, because %s has no tool with an undo: import your tools at the top level "
+            "of its module",
+            chosen,
+        )
     sagas.task_queue = task_queue or sagas.task_queue
     sagas.role = Role(
         is_worker=True,
@@ -112,16 +120,25 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
         )
 
 
+def _tools_with_undo(sagas: Countermand) -> list[str]:
+    """The names of the tools whose calls this process can undo."""
+    return sorted(tool.name for tool in sagas.activities.known.all() if tool.undo)
+
+
 async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, *, as_json: bool) -> None:
     """Serve until cancelled, or until a worker fails."""
     client = await sagas.client()
     host = client.service_client.config.target_host
     if graph is not None:
         sagas.serve(graph, name=name)
+    undoable = _tools_with_undo(sagas)
     if as_json:
-        print_json({"serving": sagas.task_queue, "temporal_host": host})
+        print_json({"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": undoable})
     else:
-        stdout().print(f"{READY_PREFIX}serving {sagas.task_queue} at {host}", soft_wrap=True)
+        line = f"{READY_PREFIX}serving {sagas.task_queue} at {host}; {counted(len(undoable), 'tool')} with an undo"
+        if undoable:
+            line += f": {', '.join(undoable)}"
+        stdout().print(line, soft_wrap=True)
     engine = sagas._running_engine()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     # The workers run on the engine's own loop. ``failure`` waits there, and raises the error that stops them.
     await asyncio.wrap_future(engine.submit(engine.failure()))

@@ -117,7 +117,7 @@ def test_a_run_without_a_step_has_no_saga_but_a_served_turn_has_its_usage(sagas:
     chat = sagas.chat(sagas.serve(agent, name="metered"))
 
     assert sagas.report(agent.invoke(GO)) is None
-    assert [str(chat.say("hi").usage["metered"]) for _ in range(2)] == ["1 requests, 50 tokens in, 10 out"] * 2
+    assert [str(chat.say("hi").usage["metered"]) for _ in range(2)] == ["1 request, 50 tokens in, 10 out"] * 2
 
 
 @pytest.mark.parametrize("edge", ["sync", "async"])

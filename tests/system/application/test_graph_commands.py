@@ -189,3 +189,16 @@ async def test_keys_come_from_the_env_file(commands: Commands, tmp_path: Path) -
 
     assert "COUNTERMAND_PAYLOAD_KEY" in (await commands.run("saga", "list")).err
     assert "from-the-file" in (await commands.run("chat", "--graph", "app:agent", "-m", "flight")).err
+
+
+async def test_a_worker_warns_if_its_module_does_not_import_the_tools(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "bare.py").write_text("from countermand import Countermand\n\nsagas = Countermand(name='bare')\n")
+
+    worker = await commands.start("worker", "bare:sagas")
+    assert worker.stdout is not None
+    ready = await worker.stdout.readline()
+    worker.terminate()
+    _, log = await worker.communicate()
+
+    assert ready.endswith(b"; 0 tools with an undo\n")
+    assert b"this worker can undo nothing, because bare:sagas has no tool" in log

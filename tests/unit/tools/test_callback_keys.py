@@ -4,12 +4,12 @@
 # ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
 
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from langchain_core.tools import tool
+from langchain_core.tools import InjectedToolArg, tool
 
-from countermand import Frozen, StepContext, compensable
+from countermand import Frozen, StepContext, compensable, restorable
 from countermand.tools import ToolDeclarationError
 
 CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
@@ -103,3 +103,20 @@ async def test_a_tool_keeps_the_names_of_its_provider(
     await declared.undo(UNDO, args, result)
 
     assert got == [CALL.step_key, original, UNDO.key]
+
+
+def finish(task: str, user_id: Annotated[str, InjectedToolArg]) -> str:
+    return f"{user_id} has finished {task}"
+
+
+@pytest.mark.parametrize(
+    "declare",
+    [
+        compensable(undo=lambda user_id: None),
+        compensable(undo=lambda user_id=None: None),
+        restorable(read=lambda task, user_id: {}, write=lambda task, value: None),
+    ],
+)
+def test_asking_for_an_injected_argument_points_to_the_principal(declare: Callable[..., object]) -> None:
+    with pytest.raises(ToolDeclarationError, match=r"asks for 'user_id', which is injected.*take 'principal'"):
+        declare(finish)

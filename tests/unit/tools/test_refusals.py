@@ -8,6 +8,7 @@ from langchain_core.tools import ToolException
 from countermand import StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
 from countermand.saga.model.errors import PresumedRefusal
 from countermand.tools import ToolDeclarationError
+from countermand.tools.results import failure_in
 
 CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
 
@@ -79,3 +80,27 @@ def test_anything_else_is_rejected(refusals: object) -> None:
 def test_an_async_function_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="which is async"):
         compensable(undo=lambda: None, refusals=[is_declined_later])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "❌ Error adding task: database is locked",
+        "⚠️ **Failed** to add it",
+        "## Error",
+        "[ERROR] locked",
+        ":x: Error: locked",
+        '<p class="red">Error: locked</p>',
+        "<error>locked</error>",
+        "\x1b[31mError: locked",
+    ],
+)
+def test_symbols_and_markup_do_not_hide_a_returned_error(text: str) -> None:
+    assert failure_in(text, {})
+
+
+@pytest.mark.parametrize(
+    "text", ["✓ Added 'Error in the docs'", '{"error": null}', '["error.log"]', "/errors/42", "#errors", "修复 error"]
+)
+def test_text_that_only_mentions_an_error_is_no_failure(text: str) -> None:
+    assert failure_in(text, {}) is None

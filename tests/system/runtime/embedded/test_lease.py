@@ -86,7 +86,8 @@ async def test_a_worker_stops_cleanly_on_sigterm(shared: Commands, running: Runn
     elsewhere = replace(shared, environment={"COUNTERMAND_TEMPORAL_HOST": running.endpoints.temporal_host})
     worker = await elsewhere.start("worker", "--task-queue", "other")
     assert worker.stdout is not None
-    assert await worker.stdout.readline() == f"ready: serving other at {running.endpoints.temporal_host}\n".encode()
+    ready = await worker.stdout.readline()
+    assert ready.decode().startswith(f"ready: serving other at {running.endpoints.temporal_host}; ")
 
     worker.terminate()
     _, err = await worker.communicate()
