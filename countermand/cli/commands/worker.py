@@ -24,6 +24,7 @@ from countermand.cli.terminal.console import USAGE, CommandError, print_json, st
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.worker import providers_of
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.wording import counted
 from countermand.settings import Queues, rates_in
@@ -58,19 +59,24 @@ async def worker(
     if chosen and team:
         raise CommandError(f"{chosen} and --team both name the agents: omit one", USAGE)
 
-    shared_tools = None
     if chosen:
         sagas, served, name = choose_application(chosen)
-        # On a cluster, also serve the settings' task queue, where the janitor runs. Embedded servers have their own
-        # worker for that queue.
-        if not sagas.settings.embedded:
-            shared_tools = load_tools(sagas.settings.tools)
     elif team:
         sagas, served, name = load_team(team)
     else:
         sagas = application_of_settings()
         served = None
         name = ""
+    undoable = _tools_with_undo(sagas)
+
+    # On a cluster, also serve the settings' task queue, where the janitor runs. Embedded servers have their own
+    # worker for that queue.
+    shared_tools = None
+    if chosen and not sagas.settings.embedded:
+        shared_tools = load_tools(sagas.settings.tools)
+        # The setting may import more of the application's tools. Without it, the demo's are loaded.
+        if sagas.settings.tools:
+            undoable = _tools_with_undo(sagas)
 
     _check_provider_rates(sagas, shared_tools)
     # The application has an engine once it has connected. Its workers then run already, without the options below.
@@ -78,7 +84,7 @@ async def worker(
         raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)
 
     log_to_stderr()
-    if chosen and not _tools_with_undo(sagas):
+    if chosen and not undoable:
         logging.getLogger("countermand").warning(
             "this worker can undo nothing, because %s has no tool with an undo: import your tools at the top level "
             "of its module",
@@ -94,7 +100,7 @@ async def worker(
         shared_tools=shared_tools,
     )
 
-    task = asyncio.create_task(_serve(sagas, served, name, as_json=json_output))
+    task = asyncio.create_task(_serve(sagas, served, name, undoable, as_json=json_output))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     try:
@@ -121,17 +127,16 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
 
 
 def _tools_with_undo(sagas: Countermand) -> list[str]:
-    """The names of the tools whose calls this process can undo."""
-    return sorted(tool.name for tool in sagas.activities.known.all() if tool.undo)
+    """The names of the tools whose calls this process can undo, without Countermand's own."""
+    return sorted(tool.name for tool in sagas.activities.known.all() if tool.undo and tool.name != RESERVE_LIMIT)
 
 
-async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, *, as_json: bool) -> None:
+async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, undoable: list[str], *, as_json: bool) -> None:
     """Serve until cancelled, or until a worker fails."""
     client = await sagas.client()
     host = client.service_client.config.target_host
     if graph is not None:
         sagas.serve(graph, name=name)
-    undoable = _tools_with_undo(sagas)
     if as_json:
         print_json({"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": undoable})
     else:

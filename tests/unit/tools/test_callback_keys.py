@@ -113,7 +113,7 @@ def finish(task: str, user_id: Annotated[str, InjectedToolArg]) -> str:
     "declare",
     [
         compensable(undo=lambda user_id: None),
-        compensable(undo=lambda user_id=None: None),
+        compensable(undo=lambda result, user_id=None: None),
         restorable(read=lambda task, user_id: {}, write=lambda task, value: None),
     ],
 )
