@@ -169,7 +169,7 @@ class NoTransaction(CountermandError):
         super().__init__(
             f"tool {tool!r} was called outside a saga: run its outermost graph through sagas.wrap(graph), or plain "
             "code in 'with sagas.transaction():'; start threads and pool jobs with contextvars.copy_context().run; "
-            f"in a unit test, use {tool}.__wrapped__"
+            f"in a unit test, call {tool}.func(...)"
         )
 
 
