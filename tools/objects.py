@@ -109,14 +109,12 @@ class Reader:
         version = fields[version_field] if version_field else None
         return Reading(compared, version, _by_name(returned))
 
-    async def read_until(
-        self, values: Mapping[str, object], is_shown: Callable[[Reading], bool], *, within: float = _LONGEST_LOOK
-    ) -> Reading:
-        """Read until a write shows, for ``within`` seconds, and never more than a few. Returns the last reading."""
+    async def read_until(self, values: Mapping[str, object], is_shown: Callable[[Reading], bool]) -> Reading:
+        """Read until a write shows, for a few seconds at most. Returns the last reading."""
         pause = _FIRST_PAUSE
         waited = 0.0
         reading = await self.read(values)
-        while not is_shown(reading) and waited < min(within, _LONGEST_LOOK):
+        while not is_shown(reading) and waited < _LONGEST_LOOK:
             await asyncio.sleep(pause)
             waited += pause
             pause = min(2 * pause, _LONGEST_PAUSE)

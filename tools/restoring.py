@@ -88,7 +88,6 @@ class _Restorer:
     def __init__(self, tool: AnyTool, access: Access) -> None:
         self._reader = Reader(tool, access)
         self._access = access
-        self._lag_seconds = tool.lag_window.total_seconds()
         offered = {*self._reader.arguments, *OF_CALL}
         offered_to_write = {*offered, "version"} if access.version else offered
 
@@ -152,26 +151,27 @@ class _Restorer:
         In the returned snapshot, ``before`` has the old value of each changed field. ``after`` has the new value only
         where that is the call's own, so the undo reports any other changed field as a conflict.
 
-        If no change shows, the snapshot is empty, and there is nothing to undo. A later look could not tell a change
-        that shows late from a person's work, or from that of the saga's own undos.
-
-        Returns None if there is no object before the call or after it. The undo then infers the change.
+        Returns None if no change shows, since the read may lag behind the call. The undo then infers the change.
         """
         if call.snapshot is None:
             return None
         before = call.snapshot.before
         after = await self._current_fields(call, args)
-        if before is None:
-            # No wait for the new object: one that a person creates meanwhile would pass for the call's, and be deleted.
-            return None if after is None else Snapshot(before=None, after=after, has_after=True)
+        was_created_or_deleted = (before is None) != (after is None)
+        if was_created_or_deleted:
+            return Snapshot(before=before, after=after, has_after=True)
 
         intended = await self._intended(call, args, before)
-        if after is not None and not self._changed(before, after, intended):
-            after = await self._await_change(call, args, before, intended)
-        if after is None:
-            return Snapshot(before=before, after=None, has_after=True)
+        changed = differing_fields(before, after)
+        if self._sets is not None:
+            # ``sets`` names all that the call changes. Any other difference is somebody else's, and is ignored.
+            changed = [name for name in changed if name in intended]
+        # Say the call closes an issue that was closed already. Then no change is to be expected, and the read is
+        # believed. In any other case without a change, the read may have returned the value from before the call.
+        was_set_already = bool(intended) and not differing_fields(pick(before, intended), intended)
+        if not (changed or was_set_already):
+            return None
 
-        changed = self._changed(before, after, intended)
         if self._sets is not None:
             # These are not the values that were read: a person may have changed one between the call and the read.
             ours = pick(intended, changed)
@@ -181,29 +181,9 @@ class _Restorer:
             # have written its None there.
             given = arguments_of(args)
             not_given = [name for name in self._reader.arguments if given.get(name) is None]
-            maybe_of_others = [name for name in not_given if after.get(name)]
+            maybe_of_others = [name for name in not_given if (after or {}).get(name)]
             ours = pick(after, [name for name in changed if name not in maybe_of_others])
         return Snapshot(before=pick(before, changed), after=ours, has_after=True)
-
-    def _changed(self, before: JsonObject, after: JsonObject, intended: JsonObject) -> list[str]:
-        """The fields that a call may have changed. With ``sets``, a difference in any other is somebody else's."""
-        return [name for name in differing_fields(before, after) if self._sets is None or name in intended]
-
-    async def _await_change(
-        self, call: StepContext, args: BaseModel, before: JsonObject, intended: JsonObject
-    ) -> JsonObject | None:
-        """The object once it shows what the call was to do, since a read may lag. If it never does, ``before``."""
-        to_set = differing_fields(intended, pick(before, intended))
-        if not to_set and not self._access.deletes:
-            return before
-
-        def shows_call(reading: Reading) -> bool:
-            if reading.fields is None:
-                return self._access.deletes
-            return any(is_same(value_of(reading.fields, name), intended[name]) for name in to_set)
-
-        last = await self._reader.read_until(values_for(args, call), shows_call, within=self._lag_seconds)
-        return last.fields if shows_call(last) else before
 
     async def probe(self, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
         """Tell by the object's current value whether a call has landed. A mix of old and new values is unknown."""

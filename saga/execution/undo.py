@@ -368,10 +368,13 @@ def _is_unordered(step: Step) -> bool:
 
 
 def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
-    """A later update that may still land on the object that a step's undo would restore or delete.
+    """A later update that may still land or show on the object that a step's undo would restore or delete.
 
     Say step 1 has set a title from "a" to "b", and step 2, which has no answer, may still set it to "c". If step 1
     were undone now, a check that finds "c" would restore "b", and the saga would pass for compensated.
+
+    The same holds if step 2 has answered, but no read has shown a change yet. Its check could not tell a change that
+    shows late from the work of step 1's undo.
     """
     # Only a tool with ``read=`` has an object, and so a snapshot. A check repeats an undo that has had its turn.
     if step.snapshot is None or step.check is not None:
@@ -382,7 +385,8 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
         is_later_update = other.no > step.no and other.tool.reads_first
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
         may_share_object = is_creation or shares_a_lock
-        if is_later_update and other.is_watched and may_share_object:
+        has_checks_left = other.awaits_check or other.is_being_checked
+        if is_later_update and has_checks_left and may_share_object:
             return other
     return None
 

@@ -18,6 +18,13 @@ from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
+CONFIRMATION = (
+    "Yes, I confirm. Call these tools one after the other, and write nothing until all are done: reserve_stock, "
+    "authorize_payment, provision_cluster, create_load_balancer, register_domain_route, capture_payment, "
+    "send_confirmation."
+)
+"""After a plain yes, SmolLM3 reserves the stock and says that the rest will follow."""
+
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]
 GRAPHS = {"four_agents": desk, "one_agent": WHOLE_ORDERS}
 """The demo, and one agent with the same tools and policy, which a small model finds easier: it needs no handoffs."""
@@ -35,7 +42,7 @@ async def test_the_ledger_is_complete_or_empty(
 
     chat = saga_env.chat(model=model, graph=GRAPHS[graph])
     quoted = await chat.say(ORDER)
-    turn = await chat.say("Yes, I confirm the quote. Place the order.")
+    turn = await chat.say(CONFIRMATION)
 
     for message in (*quoted.messages, *turn.messages):
         message.pretty_print()

@@ -88,9 +88,11 @@ def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas:
     assert (report.state, issue) == ("compensated", {"owner": "nobody"})
 
 
-@pytest.mark.parametrize(("shown", "title"), [("ours", "first"), ("theirs", "theirs")])
+@pytest.mark.parametrize(
+    ("shown", "state", "title"), [("ours", "compensated", "first"), ("theirs", "needs_attention", "theirs")]
+)
 def test_a_value_that_shows_late_is_restored_only_if_it_is_the_calls(
-    sagas: Countermand, tracker: Tracker, shown: str, title: str
+    sagas: Countermand, tracker: Tracker, shown: str, state: str, title: str
 ) -> None:
     reads = count(1)
 
@@ -112,7 +114,29 @@ def test_a_value_that_shows_late_is_restored_only_if_it_is_the_calls(
 
     report = rolled_back(sagas, lambda: retitle("ours"))
 
-    assert (report.state, tracker.issues[1]["title"]) == ("compensated", title)
+    assert (report.state, tracker.issues[1]["title"]) == (state, title)
+
+
+def test_a_change_that_shows_late_and_has_no_known_value_is_reported(sagas: Countermand) -> None:
+    issue = {"owner": "nobody"}
+    reads = count(1)
+
+    def read() -> Issue:
+        # The first read precedes the call, the second follows it, and the third is the undo's.
+        return issue if next(reads) > 3 else {"owner": "nobody"}
+
+    def write(value: Issue) -> None:
+        issue.update(value)
+
+    lagging = Guarantees(late_calls_within=timedelta(seconds=0.3))
+
+    @restorable(read=read, write=write, locks=uuid.uuid4().hex, guarantees=lagging)
+    def take() -> None:
+        issue["owner"] = "bot"
+
+    report = rolled_back(sagas, take)
+
+    assert (report.state, issue) == ("needs_attention", {"owner": "bot"})
 
 
 def in_conflict(sagas: Countermand, tracker: Tracker) -> SagaReport:
