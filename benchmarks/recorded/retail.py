@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import signal
 import sys
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -25,22 +25,22 @@ from countermand.settings import Settings
 PLAIN = "langgraph"
 DEFAULTS = "countermand_defaults"
 ALTERNATIVES = "countermand_alternatives"
-GUARDED = "countermand_on_error"
+ON_ERROR = "countermand_on_error"
 SETTINGS = {
     PLAIN: "langgraph",
-    GUARDED: "countermand, rollback=on_error",
+    ON_ERROR: "countermand, rollback=on_error",
     DEFAULTS: "countermand, defaults",
     ALTERNATIVES: "countermand, alternatives declared",
 }
 """The plays without a fault, and their names in the results."""
 
-SIDES = {PLAIN: "langgraph", DEFAULTS: "countermand, defaults", GUARDED: "countermand, a conversation as one saga"}
+SIDES = {PLAIN: "langgraph", DEFAULTS: "countermand, defaults"}
 """The plays with a fault, and their names in the results."""
 
 FAULTS = ERROR, LOST, KILLED = "error", "lost_response", "killed"
 """A write fails in every attempt; its first response is lost; the process is killed after its effect."""
 
-_ENDS = ("complete", "untouched", "between_messages", "within_a_message")
+_ENDS: tuple[str, ...] = ("complete", "untouched", "between_messages", "within_a_message")
 _PER_PROCESS = 48
 
 _TARGETS = {"order_id", "user_id"}
@@ -78,7 +78,7 @@ class Desk:
     def __init__(self, shop: Shop, settings: Settings) -> None:
         self._shop, names = shop, shop.toolkit.get_tools()
         declared = [self._declare(self._tool(tool, keyed=shop.writes(name))) for name, tool in names.items()]
-        self._tools = {PLAIN: [self._tool(tool, keyed=False) for tool in names.values()], GUARDED: declared}
+        self._tools = {PLAIN: [self._tool(tool, keyed=False) for tool in names.values()], ON_ERROR: declared}
         self._tools[DEFAULTS] = declared
         self._tools[ALTERNATIVES] = [
             self._declare(self._tool(tool, keyed=shop.writes(name)), with_alternatives=True)
@@ -92,28 +92,25 @@ class Desk:
         model = model_of(case.run)
         guarded = case.side != PLAIN
         terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
-        if case.side == GUARDED:
+        if case.side == ON_ERROR:
             terms["rollback"] = "on_error"
         agent: Any = create_agent(model, self._tools[case.side])  # pyright: ignore[reportUnknownVariableType]
         if guarded:
             agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
-        # By default, each message is a saga.
-        is_one_saga = case.side == GUARDED and bool(case.fault)
         try:
-            async with self.sagas.transaction(**terms) if is_one_saga else nullcontext():
-                for text in model.said:
-                    try:
-                        # tau2 makes the calls of one message in order.
-                        state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
-                    except SagaRolledBack as error:
-                        # A refused call undoes only its message. An outage ends the conversation, on every side.
-                        is_outage = case.fault == ERROR and case.reached.is_set()
-                        if is_outage or case.side not in {DEFAULTS, ALTERNATIVES}:
-                            raise
-                        state = error.state
-                    messages = state["messages"]
-                    case.after_messages.append(self._shop.changes(case.id))
+            for text in model.said:
+                try:
+                    # tau2 makes the calls of one message in order.
+                    state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
+                except SagaRolledBack as error:
+                    # A refused call undoes only its message. An outage ends the conversation, on every side.
+                    is_outage = case.fault == ERROR and case.reached.is_set()
+                    if is_outage or case.side == ON_ERROR:
+                        raise
+                    state = error.state
+                messages = state["messages"]
+                case.after_messages.append(self._shop.changes(case.id))
         except (SagaRolledBack, ConnectionError):
             if not case.reached.is_set():
                 raise
@@ -191,7 +188,7 @@ async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Clien
                 case = without_fault[number, side] = Case(number, run, side)
                 failed_calls[side] = await desk.play(case)
                 solved[name] += shop.changes(case.id) == solution
-            both = zip(failed_calls[PLAIN], failed_calls[GUARDED], strict=True)
+            both = zip(failed_calls[PLAIN], failed_calls[ON_ERROR], strict=True)
             refused += sum(ours and not theirs for theirs, ours in both)
 
             writes = range(without_fault[number, PLAIN].written)

@@ -2,7 +2,7 @@
 
 For SmolLM3 on llama.cpp, convert ``HuggingFaceTB/SmolLM3-3B`` with ``convert_hf_to_gguf.py --outtype q8_0``, and run::
 
-    llama-server -m smollm3.gguf --jinja --chat-template-file tests/live/smollm3.jinja --temp 0 -c 12288 &
+    llama-server -m smollm3.gguf --jinja --chat-template-file tests/live/smollm3.jinja --temp 0 -n 400 -c 12288 &
     OPENAI_BASE_URL=http://127.0.0.1:8080/v1 COUNTERMAND_MODEL_TIMEOUT=1500 make test-live MODEL=openai:smollm3
 """
 
@@ -18,13 +18,7 @@ from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
-CONFIRMATION = (
-    "Yes, I confirm. Call these tools one after the other, and write nothing until all are done: reserve_stock, "
-    "authorize_payment, provision_cluster, create_load_balancer, register_domain_route, capture_payment, "
-    "send_confirmation."
-)
-"""After a plain yes, SmolLM3 reserves the stock and says that the rest will follow."""
-
+CONFIRMATION = "Yes, I confirm the quote. Place the order."
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]
 GRAPHS = {"four_agents": desk, "one_agent": WHOLE_ORDERS}
 """The demo, and one agent with the same tools and policy, which a small model finds easier: it needs no handoffs."""

@@ -138,7 +138,7 @@ async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, undoabl
     if graph is not None:
         sagas.serve(graph, name=name)
     if as_json:
-        print_json({"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": undoable})
+        print_json({"serving": sagas.task_queue, "temporal_host": host, "tools_with_undo": [*undoable]})
     else:
         line = f"{READY_PREFIX}serving {sagas.task_queue} at {host}; {counted(len(undoable), 'tool')} with an undo"
         if undoable:
