@@ -219,6 +219,7 @@ class NothingToResume(CountermandError, RuntimeError):
 
     Example::
 
+        agent = sagas.wrap(create_agent(model, [book_flight], checkpointer=InMemorySaver()))
         try:
             agent.invoke(Command(resume="yes"), {"configurable": {"thread_id": "unknown"}})
         except NothingToResume:

@@ -17,6 +17,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
 from temporalio import workflow
 from temporalio.client import Client
 from temporalio.worker import Worker
@@ -77,7 +78,7 @@ def application() -> Generator[dict[str, Any]]:
         import_module, ("countermand", *(f"countermand.{name}" for name in ("saga", "agents", "testing", "tools.sql")))
     )
     names = {name: getattr(package, name) for package in packages for name in package.__all__}
-    for known in (timedelta, create_agent, AIMessage, BaseMessage, InMemorySaver, Client, Worker):
+    for known in (timedelta, create_agent, AIMessage, BaseMessage, InMemorySaver, Command, Client, Worker):
         names[known.__name__] = known
     with isolated(Countermand(book_flight, name="examples")) as sagas:
         model = ScriptedModel.calling("book_flight", {"city": "Oslo"})

@@ -14,14 +14,12 @@ from countermand.tools import EffectOptions, SagaTool, ToolOptions
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin Execution Failed Frozen Guarantees
-        IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money Monitoring
-        NothingToResume Overloaded PartlyDone
-        Pending Plan
-        PlannedStep Policy Principal Probed SagaReport SagaRolledBack SagaState Selection Settings StepContext
-        Team ToolRefused
-        ToolUnavailable Toolset TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable
-        irreversible read_only restorable transaction
+        Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
+        Frozen Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
+        Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal Probed SagaReport
+        SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused ToolUnavailable Toolset
+        TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only
+        restorable transaction
     """,
     "countermand.agents": """
         Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
@@ -33,9 +31,8 @@ PUBLIC = {
     """,
     "countermand.saga": """
         ApprovalRequest AuditLog Cause CauseKind Compensation Conflict Difference LockWait ModelCost NoTransaction
-        Outcome PendingStep
-        PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaOptions SessionState StepReport
-        TemporalUnreachable ToolMissing Usage Used Verdict served_tools
+        Outcome PendingStep PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaNotFound
+        SagaOptions SessionState StepReport TemporalUnreachable ToolMissing Usage Used Verdict served_tools
     """,
     "countermand.tools": """
         Declared Decorator Effect EffectOptions EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
