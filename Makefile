@@ -71,7 +71,7 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
 TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
 
-test: $(DEV) ## the unit tests, generated programs, and one test of each behaviour on real servers (3 minutes)
+test: $(DEV) ## the unit tests, generated programs, and one test of each behaviour on real servers (4 minutes)
 	$(BIN)/python $(TEST) -m smoke tests/integration tests/unit
 
 test-integration: $(DEV) ## the other integration tests

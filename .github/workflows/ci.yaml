@@ -21,7 +21,7 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --privileged
-    timeout-minutes: 45
+    timeout-minutes: 75
     steps:
       - uses: actions/checkout@v5
         with:

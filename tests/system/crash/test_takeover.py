@@ -14,6 +14,7 @@ import pytest
 
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.reports import SagaState
+from countermand.saga.model.retries import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
@@ -23,10 +24,11 @@ from tests.system.crash.holding import DESK, Held, begin, start_order
 from tests.system.crash.judge import violations
 from tests.system.crash.testbed import CrashTestbed
 
-WITHIN_S = 10.0
-"""Temporal notices the loss after 3 s and moves the workflow after 1 s more, and the next run waits 2 s.
+WITHIN_S = SLOW_HEARTBEAT_TIMEOUT.total_seconds()
+"""A takeover must follow the first missed heartbeat, and not this timeout or the two minutes of the cluster's call.
 
-The rest is for a busy machine.
+It takes about 6 s: Temporal notices the loss after 3 s and moves the workflow after 1 s more, and the next run waits
+2 s. Alongside the gate's other tests it can take twice as long, so a closer bound would measure the machine.
 """
 
 ASKING = DESK.model_copy(update={"policy": DESK.policy.model_copy(update={"approvals": {"capture_payment": "always"}})})
