@@ -20,7 +20,7 @@ from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostNa
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
 CREATE_TIMEOUT = timedelta(seconds=15)
-"""The timeout of calls that create something. If the outcome of one is unknown, its undo waits this long."""
+"""The timeout of calls that create something."""
 
 
 class LaunchInstances(Frozen):
