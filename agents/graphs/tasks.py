@@ -15,7 +15,7 @@ A task's *children* are its ``@task``s and subgraphs. An attempt is *left over* 
 around it, has failed or timed out. An *undeclared* tool has none of our decorators, and so runs outside the saga.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
@@ -64,6 +64,7 @@ class _Execution:
         speaker: The agent that the task is, if it calls a model.
         run_id: The id of the attempt's LangChain run.
         children: The ``@task``s and subgraphs of all its task's attempts.
+        may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
         detached: How many graphs with a thread of their own the attempt has run.
     """
 
@@ -74,6 +75,7 @@ class _Execution:
     speaker: Speaker
     run_id: UUID
     children: Children
+    may_call: Sequence[str]
     detached: int = 0
 
 
@@ -184,7 +186,7 @@ class TaskWatcher(GraphCallbackHandler):
             self._end_graph(graph, self._within.get(run_id), None)
         elif execution := self._task_of(run_id):
             self._pause_for_question(execution)
-            self._note_plain_functions(execution.graph, outputs)
+            self._note_plain_functions(execution.graph, self.endings.answered_without_tool(outputs))
             self.endings.node_returned(execution.speaker, outputs)
             # After a timeout, an attempt may return when the next one has begun.
             if self._executions[execution.id] is execution:
@@ -198,6 +200,9 @@ class TaskWatcher(GraphCallbackHandler):
             return
 
         failed_task = self._task_of(run_id)
+        if failed_task:
+            # The node returns no answers, so nothing shows which of those calls it has made.
+            self._note_plain_functions(failed_task.graph, failed_task.may_call)
         if execution and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             execution.graph.interrupted = True
@@ -427,7 +432,8 @@ class TaskWatcher(GraphCallbackHandler):
         self._read_messages(graph, inputs, step)
         if self.endings.continues and not self._transaction.remote.started:
             self._recall_undeclared(graph)
-        self._check_plain_functions(graph)
+        may_call = self._unanswered_undeclared(graph)
+        self._check_plain_functions(graph, may_call)
 
         resumable_id = task_id if graph.resumable else None
         task = Task(position, resumable_id, _only_call(inputs), graph.messages, outer.task if outer else None)
@@ -440,7 +446,7 @@ class TaskWatcher(GraphCallbackHandler):
             children = Children(task_id, self._transaction, may_be_resumed=self.endings.continues)
         children.begin_attempt(task)
 
-        execution = _Execution(task_id, task, graph, names, speaker, run_id, children)
+        execution = _Execution(task_id, task, graph, names, speaker, run_id, children, may_call)
         self._executions[task_id] = execution
         return execution
 
@@ -544,23 +550,27 @@ class TaskWatcher(GraphCallbackHandler):
             if isinstance(message, ToolMessage) and message.name and self._is_undeclared(message.name, graph):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
 
-    def _check_plain_functions(self, graph: GraphRun) -> None:
-        """Stop the run before a task that may call an undeclared function, if such a tool may not run.
+    def _unanswered_undeclared(self, graph: GraphRun) -> list[str]:
+        """The undeclared tools that the last message of a model calls, and that have no answer in the graph's state.
 
-        A hand-written tool node may call ``functions[call["name"]](**call["args"])``, which no callback reports. So the
-        model's unanswered calls in the task's state are all that shows what the task is about to run.
+        A hand-written tool node may call ``functions[call["name"]](**call["args"])``, which no callback reports. So
+        these calls are all that shows what a task is about to run.
         """
+        asked, answers = _last_calls(graph.messages, last_answer=None)
+        unanswered = [call["name"] for call in asked if call["id"] not in answers]
+        return [name for name in unanswered if self._is_undeclared(name, graph)]
+
+    def _check_plain_functions(self, graph: GraphRun, names: Iterable[str]) -> None:
+        """Stop the run before a task that may call these undeclared functions, if such a tool may not run."""
         if graph is self.root and self._transaction.graph_tools.has_tool_node:
             # Its tools are reported, and it lets the model correct a name that it has made up.
             return
-        asked, answers = _last_calls(graph.messages, last_answer=None)
-        for call in asked:
-            if call["id"] not in answers and self._is_undeclared(call["name"], graph):
-                self._innermost_scope().check_undeclared(call["name"])
+        for name in names:
+            self._innermost_scope().check_undeclared(name)
 
-    def _note_plain_functions(self, graph: GraphRun, output: object) -> None:
-        """Note the undeclared functions that a node has called, as its answers to the model's calls show."""
-        for name in self.endings.answered_without_tool(output):
+    def _note_plain_functions(self, graph: GraphRun, names: Iterable[str]) -> None:
+        """Note the undeclared functions among the model's calls that a node has made, or may have made."""
+        for name in names:
             # A tool of the graph's ``ToolNode`` would have been reported, so a limit or a reviewer has answered for it.
             if not self._transaction.graph_tools.is_own(name) and self._is_undeclared(name, graph):
                 self._innermost_scope().note_undeclared(name, has_run=True)

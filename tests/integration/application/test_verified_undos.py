@@ -352,7 +352,13 @@ def test_so_does_a_run_that_was_interrupted_before_its_first_step(sagas: Counter
 
 def with_plain_functions(desk: Desk, notes: list[str], *script: str) -> Any:
     """An agent whose hand-written tool node calls functions, of which only ``book`` is declared."""
+
+    def write_and_fail(what: str) -> None:
+        notes.append(what)
+        raise OSError("the disk is full")
+
     functions: dict[str, Callable[..., object]] = {
+        "write_and_fail": write_and_fail,
         "book": desk.book,
         "write_note": lambda what: notes.append(what),
         "get_notes": lambda what: notes,
@@ -385,6 +391,20 @@ def test_a_rollback_names_a_plain_function_that_a_node_has_called(sagas: Counter
     assert report is not None
     assert report.cause is not None
     assert report.cause.undeclared == ("write_note",)
+
+
+def test_a_rollback_names_a_plain_function_whose_node_has_failed(sagas: Countermand, desk: Desk) -> None:
+    notes: list[str] = []
+    agent = sagas.wrap(with_plain_functions(desk, notes, "book:seat", "write_and_fail:a"))
+
+    with pytest.raises(OSError, match="the disk is full"):
+        agent.invoke(GO, THREAD)
+
+    report = sagas.report(agent, THREAD)
+    assert (notes, desk.booked) == (["a"], [])
+    assert report is not None
+    assert report.cause is not None
+    assert report.cause.undeclared == ("write_and_fail",)
 
 
 def test_a_plain_function_is_refused_before_its_node_calls_it(sagas: Countermand, desk: Desk) -> None:
