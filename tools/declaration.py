@@ -14,14 +14,21 @@ A *kit* is one of our own sets of tools with a built-in undo: ``tools/sql/`` and
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Sized
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sized
 from dataclasses import dataclass, field, replace
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
 from pydantic import BaseModel
 
-from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
+    PartlyDone,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
 from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Failed, Pending, StillPending
@@ -52,7 +59,7 @@ from countermand.tools.objects import Access
 from countermand.tools.options import with_options
 from countermand.tools.refusals import Refusals
 from countermand.tools.restoring import lock_of, with_restore
-from countermand.tools.results import Results, failure_in, finished, held_result
+from countermand.tools.results import Results, failure_in, finished, held_result, is_partial
 
 _NAMES_OF_STEP = {"call", CALL_KEY}
 """The values by which an undo can identify its call without that call's result."""
@@ -67,6 +74,8 @@ class Declaration:
 
     Attributes:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
+        returns_data: Whether every result shows a success, as that of a committed SQL transaction does. A row whose
+            ``status`` is "failed" is then no error.
         access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
             A ``compensable`` tool with ``read=`` has both.
         preview: For the SQL and file kits: shows what the undo of a committed call would do.
@@ -83,6 +92,7 @@ class Declaration:
     alternatives: Collection[str] = ()
     record: Callable[[Any], object] | None = None
     forwards: bool = False
+    returns_data: bool = False
     access: Access | None = None
     preview: Callable[[StepContext], Awaitable[Outlook]] | None = None
 
@@ -90,6 +100,41 @@ class Declaration:
     def can_look_up(self) -> bool:
         """Whether a call without an answer can be looked up, by a probe or by its object's value."""
         return self.probe is not None or (self.access is not None and self.access.write is not None)
+
+    @property
+    def undo_takes_result(self) -> bool:
+        """Whether the user's undo has the parameter ``result``."""
+        return self.undo is not None and "result" in inspect.signature(self.undo).parameters
+
+    def raise_if_looks_failed(
+        self, result: object, content: object, arguments: Mapping[str, object], results: Results
+    ) -> None:
+        """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown.
+
+        Args:
+            result: What the tool has returned.
+            content: The part of that which a model reads.
+            arguments: The call's arguments.
+            results: Records the result of a call that is partly done.
+        """
+        if self.effect is Effect.READ:
+            # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
+            return
+        if self.returns_data or self.refusals.result_checks:
+            # A declaration that says which results are refusals replaces our guess at what an error looks like.
+            return
+
+        failure = failure_in(content, arguments)
+        if not failure:
+            return
+        if is_partial(result) and self.undo_takes_result:
+            # Some items of a batch have succeeded, and the undo needs the result to know which.
+            raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
+        # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
+        raise ToolUnavailable(
+            f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
+            "add a function that recognizes it to refusals"
+        )
 
     def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:
         """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""

@@ -96,6 +96,10 @@ class Decorator:
         """For the SQL and file kits: a copy whose tools look at their committed calls with ``preview``."""
         return Decorator(replace(self._declared, preview=preview))
 
+    def returning_data(self) -> "Decorator":
+        """For the SQL kit: a copy whose tools have succeeded if they return, whatever their result says."""
+        return Decorator(replace(self._declared, returns_data=True))
+
     @overload
     def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...
     @overload
@@ -169,6 +173,7 @@ def _forward(
 
         if declared.refusals.include_result(returned):
             raise ToolRefused(str(returned))
+        declared.raise_if_looks_failed(returned, returned, dict(args), results)
         return returned
 
     return forward

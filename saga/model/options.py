@@ -82,7 +82,8 @@ class Execution:
     """How a tool's calls are run.
 
     Args:
-        timeout: The time limit of one attempt.
+        timeout: The time limit of one attempt. If it is omitted, a plain or LangChain tool gets five minutes for its
+            undo, and also for an effect that has neither a key nor a probe.
         lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy.
         max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
         undo_timeout: The time limit of one attempt at the undo; by default ``timeout``, and at least 10 seconds.
@@ -183,6 +184,8 @@ class EffectStatus(StrEnum):
 
 class ListedEffect(Frozen):
     """An effect of a tool as its provider lists it now; undone effects are not listed.
+
+    All that one call has made is one effect. A second one with the same key counts as a duplicate.
 
     Attributes:
         key: The forward call's idempotency key.

@@ -23,9 +23,10 @@ from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, Tool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
-from countermand.saga.model.errors import AtLeastPartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.options import Cost, Execution, Guarantees, Trust
+from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
@@ -48,13 +49,10 @@ from countermand.tools.langchain.saga_tool import (
     run_detached,
     text_of,
 )
-from countermand.tools.results import Results, failure_in, finished, is_partial, result_type
+from countermand.tools.results import Results, finished, result_type
 
-_PATIENT = Execution(timeout=timedelta(minutes=5))
-"""A long timeout for a tool without a key or a probe: timing out early would only leave its outcome unknown."""
-
-_PATIENT_UNDO = Execution(undo_timeout=_PATIENT.timeout)
-"""A long undo timeout: an undo that times out continues in its thread, and would overlap with the next attempt."""
+_PATIENT_TIMEOUT = timedelta(minutes=5)
+"""The default timeout where giving up early would do harm. See ``_with_default_timeouts``."""
 
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
@@ -131,9 +129,21 @@ def _with_defaults(declared: Declaration, tool: BaseTool, parameters: StepParame
     if declared.effect is Effect.READ:
         return declared
 
-    can_recover_from_timeout = guarantees.idempotent or declared.can_look_up
-    execution = _PATIENT_UNDO if can_recover_from_timeout else _PATIENT
-    return replace(declared, options={"execution": execution, **declared.options})
+    given = declared.options.get("execution", Execution())
+    execution = _with_default_timeouts(given, can_recover=guarantees.idempotent or declared.can_look_up)
+    return replace(declared, options={**declared.options, "execution": execution})
+
+
+def _with_default_timeouts(execution: Execution, *, can_recover: bool) -> Execution:
+    """Give an effect long timeouts, unless the user has chosen one. ``can_recover``: it has a key or a probe."""
+    # Only the field's default is this very object, so a user can still choose the same ten seconds.
+    if execution.timeout is not CALL_TIMEOUT:
+        return execution
+    if not can_recover:
+        # Timing out early would only leave the call's outcome unknown. The undo's timeout follows this one.
+        return replace(execution, timeout=_PATIENT_TIMEOUT)
+    # An undo that times out continues in its thread, and would overlap with the next attempt.
+    return replace(execution, undo_timeout=execution.undo_timeout or _PATIENT_TIMEOUT)
 
 
 def _as_step(tool: BaseTool, declared: Declaration, parameters: StepParameters, results: Results) -> AnyTool:
@@ -395,18 +405,14 @@ def record_result(
     _raise_error_message(result, results, declared)
     result = finished(result)
 
-    # A declaration that says which results are refusals replaces our guess at what an error looks like.
-    if declared.refusals.result_checks:
-        if declared.refusals.include_result(result):
-            raise ToolRefused(text_of(result))
-    elif declared.effect is not Effect.READ:
-        # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
-        _raise_if_looks_failed(result, arguments, results, declared)
+    if declared.refusals.include_result(result):
+        raise ToolRefused(text_of(result))
+    declared.raise_if_looks_failed(result, content_of(result), arguments, results)
 
     recorded = results.record(result)
     # ``AnyResults.record`` sets this field to None for a value that no other process could restore.
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
-    if _undo_takes_result(declared) and is_unrecordable:
+    if declared.undo_takes_result and is_unrecordable:
         logging.getLogger("countermand").warning(
             "a result of type %s can't be recorded, so only this process can undo its call: declare record=",
             type(result).__name__,
@@ -424,24 +430,3 @@ def _raise_error_message(result: object, results: Results, declared: Declaration
         # Blocks of content come from an MCP server, whose answer the tool has passed on.
         declared = replace(declared, forwards=True)
     raise declared.tool_error(ToolException(error), results)
-
-
-def _raise_if_looks_failed(
-    result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
-) -> None:
-    """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown."""
-    failure = failure_in(content_of(result), arguments)
-    if not failure:
-        return
-    if is_partial(result) and _undo_takes_result(declared):
-        # Some items of a batch have succeeded, and the undo needs the result to know which.
-        raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
-    # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
-    raise ToolUnavailable(
-        f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
-        "add a function that recognizes it to refusals"
-    )
-
-
-def _undo_takes_result(declared: Declaration) -> bool:
-    return declared.undo is not None and "result" in inspect.signature(declared.undo).parameters

@@ -300,7 +300,7 @@ def sql_tool(
             cost=cost,
             **options,
         )
-        return declare.with_preview(transactions.preview)(forward)
+        return declare.returning_data().with_preview(transactions.preview)(forward)
 
     return decorate
 

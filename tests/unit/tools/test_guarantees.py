@@ -79,3 +79,24 @@ async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful
     findings = await check_tool(hotel.tool(Execution()), empty_room, hotel)
 
     assert {Rule.OWN_EFFECT, Rule.SECOND_CHECK} <= {finding.rule for finding in findings}
+
+
+@pytest.mark.parametrize(
+    ("execution", "idempotent", "seconds"),
+    [
+        (Execution(after=("charge",)), False, (300, 300)),
+        (Execution(after=("charge",)), True, (10, 300)),
+        (Execution(undo_timeout=timedelta(seconds=1)), True, (10, 1)),
+        (Execution(timeout=timedelta(seconds=10)), False, (10, 10)),
+    ],
+)
+def test_only_a_timeout_replaces_the_default_timeouts(
+    execution: Execution, seconds: tuple[int, int], *, idempotent: bool
+) -> None:
+    @compensable(undo=lambda: None, execution=execution, guarantees=Guarantees(idempotent=idempotent))
+    def ship(parcel: str) -> str:
+        return parcel
+
+    declared = ship.declaration
+
+    assert (declared.execution.timeout.total_seconds(), declared.undo_timeout.total_seconds()) == seconds

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from langchain_core.tools import ToolException
 
-from countermand import StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
+from countermand import Frozen, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
 from countermand.saga.model.errors import PresumedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
@@ -65,6 +65,23 @@ async def test_classes_judge_errors_and_functions_results(
     refusals: object, answer: str | Exception, expected: type[Exception] | None
 ) -> None:
     assert await outcome_of(answer, refusals) is expected
+
+
+class Charge(Frozen):
+    cents: int = 100
+
+
+class Receipt(Frozen):
+    status: str
+
+
+async def test_a_typed_result_that_looks_like_an_error_is_no_success() -> None:
+    @irreversible(approval="never")
+    async def charge_card(_call: StepContext, _args: Charge) -> Receipt:
+        return Receipt(status="declined")
+
+    with pytest.raises(ToolUnavailable, match="it returned status='declined'"):
+        await charge_card.declaration.forward(CALL, Charge())
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,21 @@ async def test_a_tool_keeps_the_contract(tool: Declared, args: BaseModel, shop: 
     assert await check_tool(tool, sample, shop) == []
 
 
+async def test_a_committed_row_that_looks_like_an_error_is_a_success(shop: DatabaseUnderTest) -> None:
+    class Job(BaseModel):
+        status: str
+
+    @sql_tool(DATABASE)
+    def give_up(rows: Rows, args: Rework) -> Job:
+        rows.update("items", args.id, stock=0)
+        return Job(status="failed")
+
+    before = await shop.snapshot()
+
+    assert await give_up.declaration.forward(new_call(), Rework(id=1)) == Job(status="failed")
+    assert await shop.snapshot() != before
+
+
 async def test_an_undo_restores_values_of_every_type(shop: DatabaseUnderTest) -> None:
     before, call = await shop.snapshot(), new_call()
     await rework.declaration.forward(call, Rework(id=1))
