@@ -38,13 +38,14 @@ class FindingKind(StrEnum):
 
     ``ORPHAN``: an effect that no saga keeps. ``MISSING``: a committed saga keeps an effect that the provider does not
     list. ``AMOUNT_DIFFERS``: the provider lists another amount. ``LATE_FAILURE``: the undo was reported done, but the
-    effect is still there.
+    effect is still there. ``DUPLICATE``: a further effect with the same key, such as a second charge.
     """
 
     ORPHAN = "orphan"
     MISSING = "missing"
     AMOUNT_DIFFERS = "amount_differs"
     LATE_FAILURE = "late_failure"
+    DUPLICATE = "duplicate"
 
 
 class Finding(Frozen):
@@ -112,7 +113,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     foreign = {saga.id: saga for saga in sagas.values() if _is_foreign(saga, tools, own_queues)}
     left_out = expired_ids | foreign.keys()
     sagas = {saga.id: _renamed(saga, new_names) for saga in sagas.values() if saga.id not in foreign}
-    effects = {name: effect for name, effect in listed.items() if _saga_id_in(effect.key) not in left_out}
+    effects = {(tool, key): found for (tool, key), found in listed.items() if _saga_id_in(key) not in left_out}
 
     used = _names_of_used_tools(sagas.values(), tools)
     unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
@@ -121,10 +122,14 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
         return await _compare(client, [*known, *more], own_queues)
 
     findings: list[Finding] = []
-    for (tool_name, key), effect in effects.items():
+    for (tool_name, key), (first, *further) in effects.items():
+        tool = tools.named(tool_name)
         saga = sagas.get(_saga_id_in(key) or "")
-        if finding := _check_effect(tools.named(tool_name), effect, saga, began):
+        if finding := _check_effect(tool, first, saga, began):
             findings.append(finding)
+        if saga is None or not saga.running:
+            detail = f"the provider also lists {first.id} with this key"
+            findings += [_finding(FindingKind.DUPLICATE, tool, effect, detail) for effect in further]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing_tools, effects.keys(), began)
 
@@ -132,7 +137,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
         began=began,
         effects=len(effects),
         sagas=len(sagas),
-        expired=sum(_saga_id_in(effect.key) in expired_ids for effect in listed.values()),
+        expired=sum(_saga_id_in(key) in expired_ids for _, key in listed),
         unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
         foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
@@ -155,13 +160,17 @@ def _renamed(saga: RecordedSaga, new_names: Mapping[str, str]) -> RecordedSaga:
     return saga.model_copy(update={"steps": tuple(steps)})
 
 
-async def _list_effects(tools: Iterable[AnyTool]) -> dict[tuple[str, str], ListedEffect]:
+async def _list_effects(tools: Iterable[AnyTool]) -> dict[tuple[str, str], list[ListedEffect]]:
     """Ask the providers for their effects, and return these by their tool's name and their key."""
-    effects: dict[tuple[str, str], ListedEffect] = {}
+    effects: dict[tuple[str, str], list[ListedEffect]] = {}
     for tool in tools:
-        if tool.monitoring.list_effects is not None:
-            for effect in await tool.monitoring.list_effects():
-                effects[tool.name, effect.key] = effect
+        if tool.monitoring.list_effects is None:
+            continue
+        for effect in await tool.monitoring.list_effects():
+            with_same_key = effects.setdefault((tool.name, effect.key), [])
+            # The pages of a listing may overlap.
+            if all(other.id != effect.id for other in with_same_key):
+                with_same_key.append(effect)
     return effects
 
 
@@ -360,7 +369,9 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
         finding: What does not agree.
         state: The state of the finding's saga; None if it has no history.
     """
-    if finding.saga_id is None or finding.kind in {FindingKind.MISSING, FindingKind.AMOUNT_DIFFERS}:
+    # The undo of a step finds only one effect, so it can't remove a duplicate.
+    can_be_undone = finding.kind in {FindingKind.ORPHAN, FindingKind.LATE_FAILURE}
+    if finding.saga_id is None or not can_be_undone:
         return RepairAction.BY_HAND
     return RepairAction.RECOVER if state in UNFINISHED else RepairAction.HOLD
 

@@ -162,7 +162,7 @@ async def reconcile(
 ) -> int:
     """Compare the providers' records with the sagas. Changes nothing without --repair.
 
-    Finds effects without a saga, missing effects, different amounts, and undos that were reported but did not
+    Finds effects without a saga, missing and double effects, other amounts, and undos that were reported but did not
     happen. Exits with 4 if there are any. --repair starts recoveries, and holds everything else for an operator to
     decide with 'countermand saga resolve'.
 

@@ -192,6 +192,29 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
     assert [(one.kind, one.amount) for one in compared.findings] == [(FindingKind.AMOUNT_DIFFERS, 200)]
 
 
+async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> None:
+    listed: list[ListedEffect] = []
+
+    class Fee(Frozen):
+        cents: int
+
+    async def list_fees() -> list[ListedEffect]:
+        return listed
+
+    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_fees))
+    async def charge_fee(call: StepContext, args: Fee) -> Fee:
+        listed.extend(ListedEffect(key=call.step_key, kind="fee", id=fee) for fee in ("first", "first", "second"))
+        return args
+
+    with isolated(Countermand(charge_fee, name="fees")) as sagas:
+        await sagas.arun_plan(Plan(steps=(PlannedStep(tool="charge_fee", args={"cents": 100}),)))
+        compared = await reconcile(await sagas.client())
+        repairs = await repair(await sagas.client(), compared, task_queue=sagas.task_queue)
+
+    assert [(one.kind, one.id) for one in compared.findings] == [(FindingKind.DUPLICATE, "second")]
+    assert (repairs.held, repairs.by_hand) == ((), (listed[0].key,))
+
+
 async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None:
     listed: list[ListedEffect] = []
 
