@@ -211,7 +211,7 @@ class Chat:
         """
         began = await read_session(self.client, self.session)
         if began is not None and _authority(began) != _authority(self):
-            raise SessionClosed(f"conversation {name!r} began with other tools, rules or models: start a new one")
+            raise SessionClosed(f"conversation {name!r} began with another graph, policy or model: start a new one")
 
     async def first_unfinished_turn(self) -> int | None:
         """Return the number of the turn that is being answered; None if there is none. This needs no worker."""
@@ -435,23 +435,23 @@ class Editing:
             actor: Who has confirmed the undos, as the audit log names people.
             idempotency_key: As in ``Chat.say``.
         """
+        message = message.model_copy(update={"attachments": self.attachments})
+        # The session has to see the key before anything is undone. So it first gets an edit with a wrong ``newest``,
+        # which it can't accept. A repeat of an earlier edit gets that edit's ticket, and a reused key raises.
+        try:
+            return await self._say(message, self.edit.model_copy(update={"newest": 0}), idempotency_key)
+        except NotEditable as error:
+            if self.problem:
+                raise NotEditable(self.problem) from error
+
         remains: list[WithdrawnEffect] = []
         for saga in self.sagas:
             remains += await _undo(self.chat.client, saga, actor)
+        withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
+        return await self._say(message, self.edit.model_copy(update={"withdrawn": withdrawn}), idempotency_key)
 
-        if self.problem:
-            # Nothing was undone, so the session must refuse the edit, which it does for a wrong ``newest``. The
-            # message is sent all the same: if it repeats an edit that was accepted, it gets that edit's ticket.
-            edit = self.edit.model_copy(update={"newest": 0})
-        else:
-            withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
-            edit = self.edit.model_copy(update={"withdrawn": withdrawn})
-
-        message = message.model_copy(update={"edit": edit, "attachments": self.attachments})
-        try:
-            return await self.chat.say(message, idempotency_key)
-        except NotEditable as error:
-            raise NotEditable(self.problem or str(error)) from error
+    async def _say(self, message: Say, edit: Edit, idempotency_key: str | None) -> TurnTicket:
+        return await self.chat.say(message.model_copy(update={"edit": edit}), idempotency_key)
 
 
 async def _input_of(chat: Chat, turn: int) -> TurnInput:

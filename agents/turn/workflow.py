@@ -365,6 +365,10 @@ class GraphTurn(ApplicationSaga):
         if self._turns.current.dry_run:
             self._give_up("the graph asks a person, and a dry run waits for no answer")
             return {}
+        if self._start.policy.four_eyes and not self._start.principal.user:
+            # Nothing would keep the sender from answering their own run's question.
+            self._give_up("the policy needs an approver other than the user, but the user is unknown")
+            return {}
 
         # All questions are asked before any answer is awaited, so that people can answer them in any order.
         decisions: dict[str, list[asyncio.Task[ClosedApproval]]] = {}

@@ -14,6 +14,7 @@ Every worker serves a pack's graph. The user's own graph or team is usually serv
 sagas of the user's own graph run on its application's task queue, and those of a pack or a team on the settings' queue.
 """
 
+import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -146,7 +147,7 @@ def choose_responder(
         graph: The option ``--graph``.
         team: The option ``--team``.
         leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
-        private: Serve it on servers of its own, so that it continues none of the application's work.
+        private: Serve it apart from the application, so that it continues none of its stalled turns and batches.
     """
     sagas, loaded, name = choose_graph(graph, team)
 
@@ -161,8 +162,11 @@ def choose_responder(
     if leave_to_workers and workers_have_graph:
         return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
 
-    # A team's sagas and tools need the workers of the settings, which private servers would not have.
-    if private and not team:
+    if private and team:
+        # Its sagas and tools need the workers of the settings, which private servers would not have. But under a new
+        # name, the team has a task queue on which no run waits.
+        name = f"{name}-{uuid.uuid4().hex[:8]}"
+    elif private:
         from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
 
         at_exit.enter_context(isolated(sagas))

@@ -10,7 +10,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Agent, Countermand, Team, irreversible
+from countermand import Agent, Countermand, IdempotencyError, Team, irreversible
 from countermand.agents import ServedGraph, TurnResult
 from countermand.agents.conversation.client import Chat, Editing, NotEditable
 from countermand.agents.conversation.state import Say
@@ -77,6 +77,9 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     assert "Dear Ada" in str(await settled_context(chat.client, chat.session))
     with pytest.raises(NotEditable, match="was replaced"):
         await edit(chat, 3, "Dear Bob")
+    with pytest.raises(IdempotencyError):
+        await edit(chat, 5, "Oslo", key="once")
+    assert desk.booked == ["Paris", "flight"]
 
     ticket = await (await Editing.read(chat, 5)).send(Say(text="Dear Ada!"), actor="user")
 

@@ -160,6 +160,16 @@ async def test_a_call_waits_for_the_inbox(sagas: Countermand, desk: Desk, asker:
     assert (turn.ending == "committed") is granted
 
 
+async def test_under_four_eyes_nobody_reviews_the_call_of_an_unknown_sender(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:flight", middleware=[HumanInTheLoopMiddleware({"book": True})])
+    chat = sagas.chat(serve(sagas, sagas.wrap(agent, policy=Policy(four_eyes=True))))
+
+    turn = await chat.asay("go")
+
+    assert turn.saga.cause is not None
+    assert ("the user is unknown" in turn.saga.cause.message, desk.made) == (True, [])
+
+
 async def test_an_interrupt_is_answered_without_a_second_effect(sagas: Countermand, desk: Desk) -> None:
     def node(_state: MessagesState) -> None:
         desk.book("flight")

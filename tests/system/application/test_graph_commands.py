@@ -86,6 +86,7 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     assert [(line["number"], line["plan"][0]["tool"]) for line in sample] == [(2, "book"), (5, "book"), (8, "book")]
     # Nor has it continued the batch that was stopped.
     assert (planned.code, summary["requests"], booked(tmp_path)) == (0, 7, ["flight"])
+    assert ((await commands.run("chat", "--dry-run", "-m", "taxi")).code, booked(tmp_path)) == (0, ["flight"])
 
     assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 

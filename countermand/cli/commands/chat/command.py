@@ -59,7 +59,10 @@ def chat(
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
-    responder = choose_responder(graph, team)
+    if dry_run and session is not None:
+        raise CommandError("--dry-run plans each message by itself, outside any session: omit --session", USAGE)
+    # Serving a graph also continues its stalled work, with real effects. A dry run must not do that.
+    responder = choose_responder(graph, team, private=dry_run)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = responder.choose_model(model) if model or session is None else None
 

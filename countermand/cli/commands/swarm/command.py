@@ -108,7 +108,7 @@ async def run(
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
-    # Serving a graph also continues its stalled batches, with real effects. So a dry run gets private servers.
+    # Serving a graph also continues its stalled batches, with real effects. A dry run must not do that.
     responder = choose_responder(graph, team, private=dry_run)
     settings = responder.settings
     chosen = responder.choose_model(model)
