@@ -364,8 +364,10 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         else:
             undo = partial(tool.undo, call, args, recorded_result(tool, result))
         if answered and stored.snapshot is not None:
-            # The object was read after the call. Such an undo reads it too, which takes the place of a probe.
-            return judge_restore(await undo(), call, answered=True, last_check=step.is_last_check)
+            # The object was read after the call. Such an undo reads it too, which takes the place of a probe. An
+            # object that was seen and is now gone needs no second check: that could delete a new one with the same id.
+            undone = await undo()
+            return UndoOutput(effective=undone.effective, evidence="verified")
         output = await verified_undo(tool, undo, call, args, answered=answered, last_check=step.is_last_check)
     return output.model_copy(update={"detail": well_formed(output.detail)})
 

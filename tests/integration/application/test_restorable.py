@@ -18,7 +18,16 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, CountermandError, Guarantees, SagaReport, SagaRolledBack, ToolRefused, restorable
+from countermand import (
+    Countermand,
+    CountermandError,
+    Guarantees,
+    SagaReport,
+    SagaRolledBack,
+    ToolRefused,
+    compensable,
+    restorable,
+)
 from countermand.operations import Choice, Decision, decide
 from countermand.tools import ToolDeclarationError
 from tests.support.mcp.shop import load_tools
@@ -399,6 +408,30 @@ def test_a_new_object_is_deleted_if_it_is_untouched(sagas: Countermand, tracker:
     report = rolled_back(sagas, lambda: tracker.creating()("ours"))
 
     assert (report.state, report.steps[0].verified, [*tracker.issues]) == ("compensated", True, [1, 2])
+
+
+def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) -> None:
+    """SQLite gives a new row the id of the last one, if that was deleted."""
+    rows: dict[int, str] = {}
+    retries = ["visit"]
+
+    def read_and_let_the_user_retry(result: int) -> str | None:
+        found = rows.get(result)
+        if found is None and retries:
+            rows[result] = retries.pop()
+        return found
+
+    def delete(result: int) -> None:
+        del rows[result]
+
+    @compensable(undo=delete, read=read_and_let_the_user_retry, guarantees=PROMPT)
+    def log_visit() -> int:
+        rows[1] = "visit"
+        return 1
+
+    report = rolled_back(sagas, log_visit, rows.clear)
+
+    assert (report.state, rows) == ("compensated", {1: "visit"})
 
 
 def test_an_undo_with_the_wrong_id_deletes_no_other_object(sagas: Countermand, tracker: Tracker) -> None:
