@@ -37,6 +37,7 @@ from countermand.testing.watched_run import WatchedRun, describe_changes, result
 _FIXES = {
     "key": "{}: take an idempotency_key, send it to the provider, and undo by 'call_key'; or declare probe=",
     "probe": "{}: declare probe=, so that a lost answer needs no person",
+    "sets": "{}: declare sets=, so that the change of a call without an answer is recognized",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
@@ -485,9 +486,14 @@ class _Checker:
     def _fixes_for_residual(self, write: Write, residual: Residual, injector: FaultInjector) -> Iterator[str]:
         """Yield advice for an effect that its saga has left to a person, the most direct cause first."""
         if residual.status is ResidualStatus.IN_DOUBT:
-            # The saga can't tell whether the call took effect. An undo by key need not know that, but an irreversible
-            # tool has no undo, so only a probe can help there.
-            yield _FIXES["probe" if write.is_irreversible else "key"].format(write.tool.name)
+            # The saga can't tell whether the call took effect. An undo by key need not know that. But an irreversible
+            # tool has no undo, and a ``restorable`` one takes neither a key nor a probe.
+            if write.is_irreversible:
+                yield _FIXES["probe"].format(write.tool.name)
+            elif write.tool.reads_first:
+                yield _FIXES["sets"].format(write.tool.name)
+            else:
+                yield _FIXES["key"].format(write.tool.name)
         elif residual.status is ResidualStatus.IN_EFFECT:
             # The write has an undo, but an irreversible call has kept the saga from rolling back.
             for other in injector.writes:

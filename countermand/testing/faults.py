@@ -274,35 +274,34 @@ class FaultInjector(ToolInterceptor):
 
         self.target = write
         fault = self.point.fault
-        saga = activity.client().get_workflow_handle(write.call.saga_id)
-        # After an irreversible effect a saga only goes forward, so its conversation has to continue. A refused call has
-        # no effect, even if its tool is irreversible.
-        will_roll_back = fault is Fault.REFUSAL or not write.is_irreversible
-        if will_roll_back:
-            self._stop_model()
-
         if fault is Fault.REFUSAL:
+            self._stop_model()
             # A graph may handle a refusal and continue. The cancel makes sure that the undos run.
-            await saga.cancel(reason=_INJECTED)
-            # A saga that gets the cancel and the refusal in one workflow task takes the call's outcome for unknown.
-            # Any query is answered only after the saga has handled the cancel.
-            await saga.query(METADATA_QUERY)
+            await _cancel_saga_of(write)
             raise failure(_INJECTED, REFUSED)
 
         if fault is Fault.LATE_REQUEST:
             await self._undo_before_call(write)
         if fault in _WITHOUT_ANSWER:
             await self._deliver_and_lose_answer(write, run)
+            self._stop_model_after(write)
             # A retry could succeed, and then no undo would be tested. An irreversible call has no undo to test.
             raise failure(_INJECTED, final=not write.is_irreversible)
 
         output = await self._deliver_with_extra_request(write, run)
+        self._stop_model_after(write)
         if fault is Fault.KILL:
             self._simulate_kill(write.call.saga_id)
         if not write.is_irreversible:
             # The call has succeeded, so only a cancel makes the saga run its undos.
-            await saga.cancel(reason=_INJECTED)
+            await _cancel_saga_of(write)
         return output
+
+    def _stop_model_after(self, write: Write) -> None:
+        """End the conversation once the call has been made; until then, its tool may ask a model itself."""
+        # After an irreversible effect a saga only goes forward, so its conversation has to continue.
+        if not write.is_irreversible:
+            self._stop_model()
 
     def _is_due_at(self, write: Write) -> bool:
         """Whether this write gets the fault now. The fault is injected once, so a retry of the target gets none."""
@@ -433,6 +432,15 @@ def differing(before: State, after: State) -> set[str]:
     """Return the paths whose values differ. A missing path differs from any value, including None."""
     missing = object()
     return {path for path in before.keys() | after.keys() if before.get(path, missing) != after.get(path, missing)}
+
+
+async def _cancel_saga_of(write: Write) -> None:
+    """Cancel a saga from within the activity of one of its calls, and wait until the saga has handled that."""
+    saga = activity.client().get_workflow_handle(write.call.saga_id)
+    await saga.cancel(reason=_INJECTED)
+    # A saga that gets the cancel and the call's answer in one workflow task takes the call's outcome for unknown. Any
+    # query is answered only after the saga has handled the cancel.
+    await saga.query(METADATA_QUERY)
 
 
 async def _effects_of(write: Write) -> State:

@@ -14,11 +14,21 @@ from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
 
-from countermand import Countermand, CountermandError, Guarantees, ToolRefused, compensable, irreversible, read_only
+from countermand import (
+    Countermand,
+    CountermandError,
+    Guarantees,
+    ToolRefused,
+    compensable,
+    irreversible,
+    read_only,
+    restorable,
+)
 from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, ScriptedModel, check
 from countermand.tools import SagaTool
 from tests.support.tracker import Tracker
@@ -195,7 +205,7 @@ PLANTED: dict[Callable[..., list[BaseTool]], tuple[Fault, str]] = {
     undo_restores_the_old_stock: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
     undo_is_not_repeatable: (Fault.FAILING_UNDO, "book: its undo is not repeatable"),
     key_is_not_sent: (Fault.REPEATED_REQUEST, "book: send the idempotency_key"),
-    writer_is_undeclared: (Fault.NONE, "Undeclared tools ran: insure"),
+    writer_is_undeclared: (Fault.NONE, "no rollback undoes what they may change: insure"),
     read_writes: (Fault.NONE, "something besides the steps has an effect"),
     undo_needs_the_result: (Fault.LOST_ANSWER, "book: take an idempotency_key"),
     provider_accepts_late_calls: (Fault.LATE_REQUEST, "book: a call can land after its undo"),
@@ -456,6 +466,32 @@ def check_tracker(tracker: Tracker, declared: SagaTool, args: dict[str, Any], fa
     except CheckFailed as failed:
         return str(failed.report)
     return ""
+
+
+def test_a_tool_that_asks_a_model_itself_passes() -> None:
+    tracker = Tracker()
+    writer = FakeListChatModel(responses=["a summary"])
+
+    @compensable(undo=lambda result: tracker.delete(result["number"]))
+    def summarize(text: str) -> dict[str, Any]:
+        return tracker.create(writer.invoke(text).text)
+
+    assert not check_tracker(tracker, summarize, {"text": "a long report"}, Fault.KILL)
+
+
+def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
+    tracker = Tracker()
+
+    def write(number: int, value: dict[str, Any]) -> None:
+        tracker.update(number, value)
+
+    @restorable(read=tracker.get, write=write, fields=["title"])
+    def set_field(number: int, name: str, text: str) -> None:
+        tracker.update(number, {name: text})
+
+    args = {"number": 1, "name": "title", "text": "ours"}
+
+    assert "declare sets=" in check_tracker(tracker, set_field, args, Fault.LOST_ANSWER)
 
 
 @pytest.mark.sampled(every=2)
