@@ -112,10 +112,10 @@ test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \
 	OPENAI_API_KEY=$${OPENAI_API_KEY:-none} $(BIN)/python -m pytest -qs tests/live/orders.py
 
-simulate: $(DEV) ## 100,000 simulated sagas with random faults (minutes)
+simulate: $(DEV) ## 100,000 simulated sagas with random faults (two hours on two cores)
 	$(BIN)/python -m pytest -n auto --full tests/integration/simulation/test_simulation.py
 
-programs: $(DEV) ## 20,000 generated LangGraph programs with random faults (half an hour)
+programs: $(DEV) ## 20,000 generated LangGraph programs with random faults (an hour on two cores)
 	$(BIN)/python -m pytest -n auto --full tests/integration/programs/test_seeds.py
 
 fuzz: $(DEV) ## search for crashes and superlinear time, ten minutes a target; or TARGETS=masking FUZZ_SECONDS=60

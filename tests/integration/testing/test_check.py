@@ -472,7 +472,10 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
     tracker = Tracker()
     writer = FakeListChatModel(responses=["a summary"])
 
-    @compensable(undo=lambda result: tracker.delete(result["number"]))
+    def delete(result: dict[str, Any]) -> None:
+        tracker.delete(result["number"])
+
+    @compensable(undo=delete)
     def summarize(text: str) -> dict[str, Any]:
         return tracker.create(writer.invoke(text).text)
 
