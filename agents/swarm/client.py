@@ -205,14 +205,13 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
         SwarmConflict: There would be too many attempts at its lines.
     """
     known = await read_swarm_with_retries(client, batch_id)
+    while isinstance(known, SwarmStatus):
+        if await _resume_running(client, known, retry=retry):
+            return True
+        # The swarm has ended since its status was read.
+        known = await read_swarm_with_retries(client, batch_id)
     if known is None:
         raise NoSuchSwarm(batch_id)
-    if isinstance(known, SwarmStatus):
-        if retry:
-            await _retry_running(client, known)
-        else:
-            await handle_of(client, batch_id).signal(Swarm.resume, "by an operator")
-        return True
 
     known = await up_to_date(client, known)
     state = known.resumed(retry=retry)
@@ -223,12 +222,20 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
     return True
 
 
-async def _retry_running(client: Client, known: SwarmStatus) -> None:
-    """Make a running swarm try its failed lines again, also those whose rollback has finished only lately."""
-    failed = sum(lines for state, lines in known.states.items() if not state.placed)
-    rolled_back_late = await _report_late_rollbacks(client, known)
-    _check_attempts(known.batch.id, known.attempts + failed + rolled_back_late)
-    await handle_of(client, known.batch.id).signal(Swarm.retry, "by an operator")
+async def _resume_running(client: Client, known: SwarmStatus, *, retry: bool) -> bool:
+    """Resume a swarm that was running when its status was read. Returns False if it has ended since."""
+    if retry:
+        # The lines whose rollback has finished only lately are tried again too.
+        failed = sum(lines for state, lines in known.states.items() if not state.placed)
+        rolled_back_late = await _report_late_rollbacks(client, known)
+        _check_attempts(known.batch.id, known.attempts + failed + rolled_back_late)
+
+    request = handle_of(client, known.batch.id).signal(Swarm.retry if retry else Swarm.resume, "by an operator")
+    try:
+        await _while_running(known.batch.id, request)
+    except NoSuchSwarm:
+        return False
+    return True
 
 
 async def pause(client: Client, batch_id: str) -> None:
@@ -317,7 +324,8 @@ async def _report_late_rollbacks(client: Client, known: SwarmStatus) -> int:
     handle = handle_of(client, known.batch.id)
     # They are sent in parts, because a signal's payload is limited.
     for first in range(0, len(rollbacks), ENDED_PER_QUERY):
-        await handle.signal(Swarm.rolled_back, rollbacks[first : first + ENDED_PER_QUERY])
+        # If the swarm has ended meanwhile, ``up_to_date`` adds them to its final state.
+        await if_found(handle.signal(Swarm.rolled_back, rollbacks[first : first + ENDED_PER_QUERY]))
     return len(rollbacks)
 
 

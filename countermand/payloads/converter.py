@@ -39,7 +39,7 @@ from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadC
 from countermand.saga.model.activity_inputs import REFUSED
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_for_log, masked_refusal
-from countermand.saga.model.sizes import truncated
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.storage.envelope import Cipher
 
 # How much of each part of a failure is kept. Temporal limits a payload to 2 MB.
@@ -47,9 +47,6 @@ _MESSAGE_BYTES = 4_000
 _STACK_BYTES = 8_000
 _CAUSES_BYTES = 100_000
 _DETAILS_BYTES = 1_000_000
-
-_SEARCHED_CHARACTERS = 100_000
-"""How much of a text is searched for secrets. The rest would be truncated anyway."""
 
 _RETRIED_BYTES = 3_000
 """Temporal replaces the last failure of a retried activity by "Failure exceeds size limit" if it has over 4 KB."""
@@ -147,8 +144,8 @@ class MaskingFailureConverter(DefaultFailureConverter):
         super().to_failure(exception, payload_converter, failure)
         # A tool's refusal is shown to the user, and may have to name their address, so less of it is masked.
         mask = masked_refusal if failure.application_failure_info.type == REFUSED else masked_for_log
-        failure.message = truncated(mask(failure.message[:_SEARCHED_CHARACTERS]), _MESSAGE_BYTES)
-        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_SEARCHED_CHARACTERS]), _STACK_BYTES)
+        failure.message = truncated(mask(failure.message[:SEARCHED_CHARACTERS]), _MESSAGE_BYTES)
+        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:SEARCHED_CHARACTERS]), _STACK_BYTES)
 
         if failure.cause.ByteSize() > _CAUSES_BYTES:
             failure.ClearField("cause")

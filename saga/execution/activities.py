@@ -82,7 +82,7 @@ from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.sizes import truncated
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import (
     Effect,
@@ -427,7 +427,7 @@ def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
             with suppress(Unrecordable):
                 result = result_payload(tool, probed.result)
-        failure = truncated(masked_refusal(well_formed(probed.failure)))
+        failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
         return ProbeOutput(answer=probed.answer, result=result, failure=failure)
 
     return probe

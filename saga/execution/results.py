@@ -15,7 +15,7 @@ from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, Presume
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, json_bytes, over_limit
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, SEARCHED_CHARACTERS, json_bytes, over_limit
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, Outcome, Snapshot
 from countermand.saga.model.values import (
@@ -28,6 +28,8 @@ from countermand.saga.model.values import (
     well_formed_texts,
 )
 from countermand.saga.model.wording import as_one_line, for_developer
+
+_LOGGED_CHARACTERS = 20_000
 
 
 class Unrecordable(ValueError):
@@ -74,7 +76,7 @@ def failure_of(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable
         AtLeastPartlyDone    unknown    the rest of the call may have had its effect too, or may still have it
         Unrecordable         limit      the call was complete, but the caller can't get its result
     """
-    message = masked_refusal(well_formed(str(error)))
+    message = masked_refusal(well_formed(str(error)[:SEARCHED_CHARACTERS]))
     if isinstance(error, PresumedRefusal):
         # The call probably had no effect. An undo by key is harmless if that is true, so it runs as a precaution.
         can_undo_safely = tool.undo is not None and tool.undoes_by_key
@@ -143,4 +145,8 @@ def log_for_saga(warning: str, saga_id: str = "") -> None:
     if not saga_id and activity.in_activity():
         saga_id = saga_id_of(activity.info().workflow_id or "")
     prefix = f"saga {saga_id}: " if saga_id else ""
-    logging.getLogger("countermand").warning("%s%s", prefix, masked_for_log(warning))
+    text = masked_for_log(warning[:SEARCHED_CHARACTERS])
+    if len(warning) > _LOGGED_CHARACTERS:
+        # The first cut may have split a secret, which the mask then doesn't recognize. This cut removes it.
+        text = f"{text[:_LOGGED_CHARACTERS]} ... (cut: it had {len(warning):,} characters)"
+    logging.getLogger("countermand").warning("%s%s", prefix, text)

@@ -39,6 +39,10 @@ undoing all steps adds at most as much as running them did, and twice as much if
 TEXT_BYTES = 1_000
 """The limit for an explanation: a cause, a residual's message, an undo's detail. Each step may have one."""
 
+SEARCHED_CHARACTERS = 100_000
+"""How much of an error's text is searched for secrets and links; much less of it is kept. A provider may answer with
+megabytes. A search of those takes seconds at each attempt, in which the worker's event loop serves no other saga."""
+
 
 def json_bytes(value: JsonValue) -> int:
     """The size of a value as JSON; a lone surrogate, which UTF-8 can't carry, counts in its escaped form."""

@@ -1,9 +1,11 @@
-"""Errors of libraries and providers as one short line for people; the worker's log has the full text."""
+"""Errors of libraries and providers as one short line for people; the worker's log has more of the text."""
 
 import re
 from datetime import UTC, datetime
 
 from pydantic import ValidationError
+
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 
 MAX_CHARACTERS = 300
 
@@ -42,7 +44,7 @@ def as_time(moment: datetime) -> str:
 def as_one_line(error: BaseException | str) -> str:
     """An error's text in one line, without links; for a pydantic error, its fields and what is wrong with them."""
     text = _describe_fields(error) if isinstance(error, ValidationError) else str(error)
-    line = _with_single_spaces(text)
+    line = _with_single_spaces(text[:SEARCHED_CHARACTERS])
     # Removing a link may leave two spaces next to each other.
     line = _with_single_spaces(_LINK.sub("", line))
     return line if len(line) <= MAX_CHARACTERS else f"{line[: MAX_CHARACTERS - 2]} …"

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 import pytest
-from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
+from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput, SignalWorkflowInput
 from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
@@ -330,6 +330,48 @@ async def test_a_batch_is_run_again_and_retried_although_each_query_times_out_on
     assert await unlucky.resume(retry=True)
     await swarms.handle_of(saga_env.client, swarm.id).result()
     assert list((await captured_by_saga(saga_env.world)).values()) == [6_700, 6_700]
+
+
+@dataclass
+class LateSignals(Interceptor):
+    """A signal reaches Temporal only after another operator has resumed the swarm, and it has ended."""
+
+    swarm: Batch
+
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        return _Delaying(next, self.swarm)
+
+
+class _Delaying(OutboundInterceptor):
+    def __init__(self, next_interceptor: OutboundInterceptor, swarm: Batch) -> None:
+        super().__init__(next_interceptor)
+        self._swarm = swarm
+
+    @override
+    async def signal_workflow(self, input: SignalWorkflowInput) -> None:
+        await self._swarm.resume()
+        await swarms.handle_of(self._swarm.env.client, self._swarm.id).result()
+        await super().signal_workflow(input)
+
+
+@pytest.mark.parametrize(("retry", "captured"), [(True, [6_700, 6_700]), (False, [6_700])])
+async def test_a_swarm_is_resumed_although_it_ends_just_after_its_status_was_read(
+    saga_env: DemoEnv, retry: bool, captured: list[int]
+) -> None:
+    await saga_env.world.fault("payments.capture", "decline", times=1)
+    swarm = batch(saga_env, orders(2), concurrency=1, stop_after=StopAfter(lines=1))
+    await swarm.start()
+    await swarm.watch_to_end()
+    config = saga_env.client.config()
+    config["interceptors"] = [*config["interceptors"], LateSignals(swarm)]
+    late = replace(swarm, env=replace(saga_env, client=Client(**config)))
+
+    has_lines_left = await late.resume(retry=retry)
+
+    await swarms.handle_of(saga_env.client, swarm.id).result()
+    assert has_lines_left is retry
+    assert list((await captured_by_saga(saga_env.world)).values()) == captured
 
 
 async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: DemoEnv) -> None:

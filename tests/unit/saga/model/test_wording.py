@@ -1,4 +1,4 @@
-"""A long error becomes one short line for people; the log has the full text."""
+"""A long error becomes one short line for people; the log has more of the text."""
 
 import logging
 
@@ -13,7 +13,7 @@ from countermand import StepContext, ToolUnavailable
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.sizes import truncated
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, Outcome
 from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
@@ -55,6 +55,10 @@ def test_a_librarys_link_to_its_documentation_is_removed() -> None:
     assert as_one_line(text) == "(sqlite3.OperationalError) unable to open database file"
 
 
+def test_only_the_start_of_a_huge_text_is_read() -> None:
+    assert as_one_line("down" + " " * SEARCHED_CHARACTERS + "the end of it") == "down"
+
+
 async def run_tool(error: Exception) -> ApplicationError:
     """The failure of a tool's activity when the tool raises ``error``."""
 
@@ -78,6 +82,18 @@ async def test_a_long_provider_error_is_shortened_and_logged_in_full(
     assert failed.message == as_one_line(LONG)
     assert "HTTP 500 at the provider <html>" in failed.message
     assert "the end of it" in caplog.text
+
+
+async def test_of_a_provider_error_of_megabytes_only_the_start_is_read(caplog: pytest.LogCaptureFixture) -> None:
+    # The end of what is searched lies within the card number.
+    huge = "-" * (SEARCHED_CHARACTERS - 50) + "card 4242 4242 4242 4242" + " the end of it" * 200_000
+
+    with caplog.at_level(logging.WARNING):
+        await run_tool(ToolUnavailable(huge))
+
+    assert "4242" not in caplog.text
+    assert len(caplog.text) < 21_000
+    assert "(cut: it had 2,900,006 characters)" in caplog.text
 
 
 async def test_a_short_provider_error_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
