@@ -15,6 +15,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -23,13 +24,11 @@ from time import perf_counter
 
 from keys import create_keys
 from langchain_core.callbacks import AsyncCallbackHandler
-from langchain_core.runnables import RunnableConfig
-from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.tracers.context import register_configure_hook
 from plain_agent import PLAIN_GRAPH, PlainAgent, ask, call_tool, plain_graph
 from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
-from temporalio.plugin import SimplePlugin
-from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
+from temporalio.worker import Worker
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 from typing_extensions import override
 
@@ -48,7 +47,6 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.model.toolset import bound
 from countermand.settings import Queues, Settings
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
@@ -64,41 +62,28 @@ AT_END = 3
 DESK = describe_graph(DEMO.load_graph(), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
 
 
-@dataclass
-class SlowModel(Interceptor):
+@dataclass(eq=False)
+class SlowModel(AsyncCallbackHandler):
     """Delays every model call, in the swarm and in the plain graph alike."""
 
     milliseconds: int
 
+    ignore_chain = ignore_llm = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
     @override
-    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        seconds = self.milliseconds / 1000
-
-        class Delay(AsyncCallbackHandler):
-            ignore_chain = ignore_llm = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-
-            @override
-            async def on_chat_model_start(self, *args: object, **kwargs: object) -> None:
-                await asyncio.sleep(seconds)
-
-        class Delayed(ActivityInboundInterceptor):
-            @override
-            async def execute_activity(self, input: ExecuteActivityInput) -> object:
-                with bound(var_child_runnable_config, RunnableConfig(callbacks=[Delay()])):
-                    return await super().execute_activity(input)
-
-        return Delayed(next) if seconds else next
+    async def on_chat_model_start(self, *args: object, **kwargs: object) -> None:
+        await asyncio.sleep(self.milliseconds / 1000)
 
 
 async def serve(address: str, world_url: str, folder: Path, model_ms: int, queues: Queues) -> None:
     """Run a worker until it is killed."""
+    if model_ms:
+        # A hook reaches every run of this process. The callbacks of an enclosing config would miss the served graph,
+        # which has a config of its own.
+        register_configure_hook(ContextVar("slow_model", default=SlowModel(model_ms)), inheritable=True)
     threads = open_checkpoints(Settings(state_folder=folder))
     plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads, cipher=load_cipher(folder))
-    client = await Client.connect(
-        address,
-        namespace=Settings().namespace,
-        plugins=[plugin, SimplePlugin("slow", interceptors=[SlowModel(model_ms)])],
-    )
+    client = await Client.connect(address, namespace=Settings().namespace, plugins=[plugin])
     plain = Worker(
         client,
         task_queue=PLAIN_QUEUE,
