@@ -2,6 +2,8 @@
 
 The agent has private state, makes one booking in each turn, and is summarized every 40 messages. Turns with a summary
 are left out. The cache's saving is the difference between the turns after a flush and the others.
+
+The last turns alternate with the first turns of a new conversation, so that a change in the machine's speed slows both.
 """
 
 import argparse
@@ -12,6 +14,7 @@ import os
 import tempfile
 import time
 from contextlib import closing
+from dataclasses import dataclass, field
 from itertools import pairwise
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
@@ -27,10 +30,13 @@ from typing_extensions import override
 
 from countermand import Countermand, Settings, compensable
 from countermand.agents import LedgerSummaryMiddleware
+from countermand.application.conversation import Conversation
 from countermand.runtime.embedded import use_servers
 from countermand.testing import OfflineModel
 
 NAME = "long-conversation"
+WARM_UP = 3
+COMPARED_TURNS = 14
 
 
 class Clerk(OfflineModel):
@@ -76,6 +82,62 @@ def work(settings: Settings, pipe: "Pipe[object, object]") -> None:
         pipe.recv()
 
 
+@dataclass
+class TimedChat:
+    """A conversation, with the milliseconds of each turn by its number, and the worker that ran each turn."""
+
+    chat: Conversation
+    milliseconds: dict[int, float] = field(default_factory=dict[int, float])
+    workers: list[int] = field(default_factory=list[int])
+    messages: int = 0
+
+    async def take_turn(self) -> None:
+        number = len(self.workers) + 1
+        start = time.perf_counter()
+        turn = await self.chat.asay("A flight to Oslo")
+        seconds = time.perf_counter() - start
+
+        shown: Any = turn.thread.values.get("shown")
+        if turn.ending != "committed" or shown[0] != number:
+            raise RuntimeError(f"turn {number} has lost its private state: {shown}, {turn.text}")
+        _, worker, messages = shown
+        self.workers.append(worker)
+        was_summarized = messages < self.messages
+        self.messages = messages
+        if not was_summarized:
+            self.milliseconds[number] = 1000 * seconds
+
+    def median_of_last_turns(self) -> float:
+        before = len(self.workers) - COMPARED_TURNS
+        return median(ms for number, ms in self.milliseconds.items() if number > before)
+
+
+async def converse(settings: Settings, turns: int) -> dict[str, object]:
+    async with Countermand(name=NAME, settings=settings) as sagas:
+        clerk = sagas.describe(agent(), name="clerk")
+        long = TimedChat(sagas.chat(clerk))
+        new = TimedChat(sagas.chat(clerk))
+        with closing(Redis.from_url(settings.redis_url)) as redis:  # pyright: ignore[reportUnknownMemberType]
+            for number in range(1, turns + 1):
+                if number % 7 == 0:
+                    redis.flushall()  # pyright: ignore[reportUnknownMemberType]
+                await long.take_turn()
+                if number > turns - WARM_UP - COMPARED_TURNS:
+                    await new.take_turn()
+
+    early = new.median_of_last_turns()
+    late = long.median_of_last_turns()
+    return {
+        "turns": turns,
+        "changes_of_worker": sum(one != other for one, other in pairwise(long.workers)),
+        "around_turn_10_ms": round(early, 1),
+        "last_turns_ms": round(late, 1),
+        "growth_ratio": round(late / early, 3),
+        "with_cache_ms": round(median(ms for number, ms in long.milliseconds.items() if number % 7), 1),
+        "after_flush_ms": round(median(ms for number, ms in long.milliseconds.items() if not number % 7), 1),
+    }
+
+
 async def measure(settings: Settings, turns: int) -> dict[str, object]:
     spawning = multiprocessing.get_context("spawn")
     pipes = [spawning.Pipe() for _ in range(2)]
@@ -83,41 +145,12 @@ async def measure(settings: Settings, turns: int) -> dict[str, object]:
     for worker, (ours, _) in zip(workers, pipes, strict=True):
         worker.start()
         await asyncio.to_thread(ours.recv)
-    times: dict[int, float] = {}
-    processes: list[object] = []
-    length = 0
     try:
-        async with Countermand(name=NAME, settings=settings) as sagas:
-            chat = sagas.chat(sagas.describe(agent(), name="clerk"))
-            with closing(Redis.from_url(settings.redis_url)) as redis:  # pyright: ignore[reportUnknownMemberType]
-                for number in range(1, turns + 1):
-                    if number % 7 == 0:
-                        redis.flushall()  # pyright: ignore[reportUnknownMemberType]
-                    start = time.perf_counter()
-                    turn = await chat.asay("A flight to Oslo")
-                    milliseconds = 1000 * (time.perf_counter() - start)
-                    shown: Any = turn.thread.values.get("shown")
-                    if turn.ending != "committed" or shown[0] != number:
-                        raise RuntimeError(f"turn {number} has lost its private state: {shown}, {turn.text}")
-                    processes.append(shown[1])
-                    was_summarized = shown[2] < length
-                    length = shown[2]
-                    if not was_summarized:
-                        times[number] = milliseconds
+        return await converse(settings, turns)
     finally:
         for worker, (ours, _) in zip(workers, pipes, strict=True):
             ours.send("stop")
             await asyncio.to_thread(worker.join)
-    early, late = ([ms for no, ms in times.items() if first <= no < first + 14] for first in (4, turns - 13))
-    return {
-        "turns": turns,
-        "changes_of_worker": sum(one != other for one, other in pairwise(processes)),
-        "around_turn_10_ms": round(median(early), 1),
-        "last_turns_ms": round(median(late), 1),
-        "growth_ratio": round(median(late) / median(early), 3),
-        "with_cache_ms": round(median(ms for number, ms in times.items() if number % 7), 1),
-        "after_flush_ms": round(median(ms for number, ms in times.items() if not number % 7), 1),
-    }
 
 
 async def on_embedded_servers(folder: Path, turns: int) -> dict[str, object]:

@@ -80,7 +80,8 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
     if model_ms:
         # A hook reaches every run of this process. The callbacks of an enclosing config would miss the served graph,
         # which has a config of its own.
-        register_configure_hook(ContextVar("slow_model", default=SlowModel(model_ms)), inheritable=True)
+        handler = ContextVar("slow_model", default=SlowModel(model_ms))  # noqa: B039 - shared on purpose
+        register_configure_hook(handler, inheritable=True)
     threads = open_checkpoints(Settings(state_folder=folder))
     plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads, cipher=load_cipher(folder))
     client = await Client.connect(address, namespace=Settings().namespace, plugins=[plugin])
