@@ -92,6 +92,7 @@ class TimedChat:
     messages: int = 0
 
     async def take_turn(self) -> None:
+        """Send one message, and keep its time unless the turn had a summary."""
         number = len(self.workers) + 1
         start = time.perf_counter()
         turn = await self.chat.asay("A flight to Oslo")
@@ -108,6 +109,7 @@ class TimedChat:
             self.milliseconds[number] = 1000 * seconds
 
     def median_of_last_turns(self) -> float:
+        """The median milliseconds of the turns that are compared."""
         before = len(self.workers) - COMPARED_TURNS
         return median(ms for number, ms in self.milliseconds.items() if number > before)
 

@@ -76,13 +76,16 @@ def test_a_chat_serves_the_tools_of_an_installed_pack(python: Path, tmp_path: Pa
     run(python, "-m", "retail_desk.seed", DESK / "tests" / "small" / "shop.json", cwd=tmp_path, **shop)
     order = ("chat", "--team", DESK / "src" / "retail_desk" / "team.yaml", "--model", f"script:{DESK / 'demo.yaml'}")
 
+    request = (python.parent / "countermand", *order, "-m", "Please cancel my lamp")
+
     try:
-        output = run(
-            python.parent / "countermand", *order, "-m", "Please cancel my lamp", "--json", cwd=tmp_path, **shop
-        )
+        planned = run(*request, "--dry-run", cwd=tmp_path, **shop)
+        # The shop would refuse to cancel the order again if the dry run had done so.
+        output = run(*request, "--json", cwd=tmp_path, **shop)
     finally:
         run(python.parent / "countermand", "down", cwd=tmp_path, **shop)
 
+    assert "cancel_pending_order" in planned
     saga = json.loads(output)["saga"]
     assert saga["state"] == "committed"
     assert [step["tool"] for step in saga["steps"]][-2:] == ["cancel_pending_order", "modify_pending_order_payment"]
