@@ -193,6 +193,9 @@ class WriteAhead(BaseCallbackHandler):
             transaction.memo.risk = self._risk()
             SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
             self._sent_notes = notes
+            # A saga ignores the notes of a run that it has replaced. They are known to be stored only if the run is
+            # still current afterwards, so the earlier answer no longer permits a write.
+            self._lease_ends = -math.inf
 
     def _renew_lease(self) -> None:
         """If the write lease has expired, ask Temporal whether the run is still current. If not, mark it as lost."""

@@ -250,6 +250,25 @@ async def test_the_next_run_knows_of_a_refusal_that_no_checkpoint_shows(sagas: C
     assert ((await saying).ending, desk.booked) == ("compensated", [])
 
 
+async def test_a_run_given_up_just_before_a_refusal_stores_no_checkpoint(sagas: Countermand, desk: Desk) -> None:
+    gate = Gate()
+    is_given_up = threading.Event()
+
+    def book(_state: MessagesState) -> None:
+        desk.book("flight")
+        gate.reached.set()
+        is_given_up.wait()
+        with pytest.raises(ValueError, match="what"):
+            desk.book.invoke({"what": 7})
+
+    saga_id, saying = await turn_with_a_loss(sagas, chain(book), gate)
+    # Once the next run is scheduled, the saga ignores the first, whose write lease has not expired yet.
+    await until(partial(running, await sagas.client(), saga_id))
+    is_given_up.set()
+
+    assert ((await saying).ending, desk.booked) == ("compensated", [])
+
+
 async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Countermand) -> None:
     gate, desk = Gate(), Desk(trust=Trust(sensitive=("what",)))
 
